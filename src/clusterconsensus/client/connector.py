@@ -87,5 +87,8 @@ class NetworkConnector(Connector, Protocol):
     def drop_idle(self, address: str, keep: int = 0) -> None:
         """Close the idle connections to an address, except the ``keep`` most recently used."""
 
+    def drop_abandoned(self) -> None:
+        """End the handshakes that continue without a caller."""
+
     def retire(self, address: str) -> None:
         """Close the open connections to an address, each as soon as it is idle."""

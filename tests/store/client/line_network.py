@@ -42,6 +42,9 @@ class Network(LineWires):
 
     retire = drop_idle
 
+    def drop_abandoned(self):
+        """Do nothing: these connections need no handshake."""
+
     def connect(self, address):
         _, found = names.split_resolved(address)
         host = self.client.hosts[found[0][1][0] if found else self.client.records[0]]

@@ -126,7 +126,7 @@ def test_only_one_handshake_outlives_its_caller(late_member):
     run(main())
 
 
-@pytest.mark.parametrize("fate", ["lost", "reset", "moved", "moved-earlier"])
+@pytest.mark.parametrize("fate", ["lost", "reset", "dropped", "moved", "moved-earlier"])
 def test_caller_replaces_a_handshake_that_is_of_no_use(late_member, monkeypatch, fate):
     async def main():
         async with late_member() as (gate, connector):
@@ -141,6 +141,8 @@ def test_caller_replaces_a_handshake_that_is_of_no_use(late_member, monkeypatch,
             call = asyncio.create_task(fetch(connector, gate.address))
             if fate == "reset":
                 gate.passes[0].set_result(False)
+            elif fate == "dropped":
+                connector.drop_abandoned()
             elif fate == "moved":
                 connector.retire(gate.address)
             await until(lambda: len(gate.passes) == 2 and gate.ended == 1)
