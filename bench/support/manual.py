@@ -18,7 +18,7 @@ from bench.support.report import Report
 
 STAGES = (
     *("store", "remote", "web", "celery", "pysyncobj", "submit"),
-    *("overload", "service", "watches", "snapshot", "pauses", "disk_crash"),
+    *("overload", "service", "watches", "history", "snapshot", "pauses", "disk_crash"),
 )
 WEB_ROWS = (
     *("get", "get_local", "increment", "lock", "increment_8"),
@@ -202,7 +202,6 @@ TABLES = (
         {
             "cpu_per_call": "CPU time of a call, with many in flight",
             "serial_remote_call": "one remote call at a time",
-            "idle_cpu": "share of a core without calls",
         },
     ),
     _grid(
@@ -212,9 +211,11 @@ TABLES = (
             "idle_cpu": "share of a core without calls",
             "connections": "connections",
             "call.median": "median call",
+            "call.p99": "99th percentile of calls",
             "lateness.median": "median lateness",
         },
         {
+            "none": "no watches",
             "local_identical": "identical, on the member",
             "local_distinct": "distinct, on the member",
             "remote_identical": "identical, of a client",
@@ -232,6 +233,16 @@ TABLES = (
         "service.timer.lateness.{1}",
         {"median": "median", "max": "longest"},
         {"": "a timer is late by"},
+    ),
+    _grid(
+        "History",
+        "history.list.{}.{}.time",
+        {"100000": "100,000 calls", "1000000": "1,000,000 calls"},
+        {
+            "without code": "without the class's code",
+            "with results": "with results",
+            "changed": "with `--changed`",
+        },
     ),
     _grid(
         "A state on disk",
