@@ -49,7 +49,7 @@ class Bids(msgspec.Struct):
 
 
 class Results(msgspec.Struct):
-    """What the watches of one process have seen."""
+    """The results that the watches of one process have received."""
 
     samples: list[tuple[int, int, float]] = []
     """For a result: the lot, the lowest price that its watch had not seen, and the time."""

@@ -34,7 +34,7 @@ WAKE_PAUSE_SECONDS = 0.004
 
 
 class Known(NamedTuple):
-    """What a watch has seen."""
+    """A watch's query and its latest result."""
 
     question: str
     digest: str
