@@ -1,4 +1,4 @@
-"""What callers see when members of a cluster of three fail. The members run in virtual time."""
+"""The outcomes of calls when members of a cluster of three fail, in virtual time."""
 
 import asyncio
 

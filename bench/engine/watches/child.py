@@ -89,7 +89,7 @@ class Commands:
             self._tasks.append(asyncio.create_task(follow))
             if number % OPENED_AT_ONCE == 0:
                 await asyncio.sleep(0.01)
-        while len(self._prices) < command.count:  # noqa: ASYNC110
+        while len(self._prices) < command.count:  # noqa: ASYNC110 (an event would cost each result)
             await asyncio.sleep(0.05)
 
     async def _follow(self, number: int, lot: int, *, is_sampled: bool) -> None:

@@ -14,7 +14,7 @@ from clusterconsensus.runtime.transactions.committer import Committer
 
 
 class ApplyProgress(Protocol):
-    """What the schedule needs to know of the ``Applier``."""
+    """The part of the ``Applier`` that the schedule uses."""
 
     applied: int
     installing: bool
