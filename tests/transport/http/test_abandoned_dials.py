@@ -1,7 +1,8 @@
-"""One TLS handshake outlives its caller, and the next caller takes it over."""
+"""One TLS handshake outlives its caller, and races with the dials of later callers."""
 
 import asyncio
 import gc
+import math
 import socket
 import sys
 from contextlib import aclosing, asynccontextmanager, suppress
@@ -10,8 +11,8 @@ import pytest
 
 from clusterconsensus.client import http
 from clusterconsensus.client.connector import ConnectError
-from clusterconsensus.client.http import INHERITED_SECONDS, HttpConnector
-from tests.support.patience import PATIENCE, until
+from clusterconsensus.client.http import HttpConnector
+from tests.support.patience import until
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import run
 from tests.transport.http.helpers import echo, fetch, listening
@@ -50,11 +51,16 @@ class Gate:
             writer.transport.abort()
             self.ended += 1
 
+    async def begin(self, connector):
+        """Return the task of a call that has sent its hello."""
+        expected = len(self.passes) + 1
+        call = asyncio.create_task(fetch(connector, self.address))
+        await until(lambda: len(self.passes) == expected)
+        return call
+
     async def abandon(self, connector, count=1):
         """Cancel some calls once each has sent its hello."""
-        expected = len(self.passes) + count
-        calls = [asyncio.create_task(fetch(connector, self.address)) for _ in range(count)]
-        await until(lambda: len(self.passes) == expected)
+        calls = [await self.begin(connector) for _ in range(count)]
         for call in calls:
             call.cancel()
         await asyncio.wait(calls)
@@ -68,7 +74,7 @@ async def copy(reader, writer):
 
 
 @pytest.fixture
-def late_member(tmp_path, monkeypatch):
+def late_member(tmp_path):
     @asynccontextmanager
     async def start():
         reports = []
@@ -84,22 +90,36 @@ def late_member(tmp_path, monkeypatch):
         assert not reports
 
     tls = write(tmp_path, names_of("a"))
-    monkeypatch.setattr(http, "INHERITED_SECONDS", PATIENCE)
     return start
 
 
 @pytest.mark.essential
-def test_calls_that_give_up_share_one_handshake(late_member):
+def test_handshake_of_the_first_call_that_gives_up_serves_a_later_one(late_member):
     async def main():
         async with late_member() as (gate, connector):
-            await gate.abandon(connector)
             for _ in range(3):
-                with pytest.raises(TimeoutError):
-                    await asyncio.wait_for(fetch(connector, gate.address), 0.01)
-            call = asyncio.create_task(fetch(connector, gate.address))
+                await gate.abandon(connector)
+            call = await gate.begin(connector)
             gate.passes[0].set_result(True)
             assert (await call).status == 200
-            assert len(gate.passes) == 1
+            await until(lambda: gate.ended == 3)
+
+    run(main())
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("frozen_count", [1, 2, 3])
+def test_call_reaches_another_member_while_a_proxy_holds_earlier_handshakes(
+    late_member, frozen_count
+):
+    async def main():
+        async with late_member() as (gate, connector):
+            for _ in range(frozen_count):
+                await gate.abandon(connector)
+            call = await gate.begin(connector)
+            gate.passes[-1].set_result(True)
+            assert (await call).status == 200
+            await until(lambda: gate.ended == frozen_count)
 
     run(main())
 
@@ -126,61 +146,75 @@ def test_only_one_handshake_outlives_its_caller(late_member):
     run(main())
 
 
-@pytest.mark.parametrize("fate", ["lost", "reset", "dropped", "moved", "moved-earlier"])
-def test_caller_replaces_a_handshake_that_is_of_no_use(late_member, monkeypatch, fate):
+@pytest.mark.parametrize("fate", ["reset", "dropped", "moved", "moved-earlier"])
+def test_call_survives_the_end_of_a_handshake_that_is_of_no_use(late_member, fate):
     async def main():
         async with late_member() as (gate, connector):
-            first = asyncio.create_task(fetch(connector, gate.address))
-            await until(lambda: gate.passes)
+            first = await gate.begin(connector)
             if fate == "moved-earlier":
                 connector.retire(gate.address)
             first.cancel()
             await asyncio.wait([first])
-            if fate == "lost":
-                monkeypatch.setattr(http, "INHERITED_SECONDS", 0.05)
-            call = asyncio.create_task(fetch(connector, gate.address))
+            call = await gate.begin(connector)
             if fate == "reset":
                 gate.passes[0].set_result(False)
             elif fate == "dropped":
                 connector.drop_abandoned()
             elif fate == "moved":
                 connector.retire(gate.address)
-            await until(lambda: len(gate.passes) == 2 and gate.ended == 1)
+            await until(lambda: gate.ended == 1)
             gate.passes[1].set_result(True)
             assert (await call).status == 200
 
     run(main())
 
 
-def test_lost_handshake_is_replaced_at_five_seconds_however_brief_its_callers(
-    late_member, monkeypatch
-):
+def test_handshake_continues_if_only_an_earlier_one_has_ended(late_member):
+    async def main():
+        async with late_member() as (gate, connector):
+            call = await gate.begin(connector)
+            await gate.abandon(connector)
+            gate.passes[0].set_result(True)
+            await call
+            gate.passes[1].set_result(True)
+            await until(lambda: len(connector._pools[gate.address].idle) == 2)
+
+    run(main())
+
+
+def test_connection_of_an_abandoned_handshake_serves_only_one_caller(late_member):
+    async def main():
+        async with late_member() as (gate, connector):
+            await gate.abandon(connector)
+            calls = [asyncio.create_task(connector.get(gate.address, "/hello")) for _ in range(2)]
+            await until(lambda: len(gate.passes) == 3)
+            gate.passes[0].set_result(True)
+            await until(lambda: gate.ended == 1)
+            assert sum(call.done() for call in calls) == 1
+            for passes in gate.passes[1:]:
+                passes.set_result(True)
+            first, second = await asyncio.gather(*calls)
+            assert first is not second
+            assert not connector._pools[gate.address].idle
+
+    run(main())
+
+
+def test_dial_that_loses_to_a_slow_handshake_does_not_end_the_pause_of_upgrades(late_member):
     async def main():
         async with late_member() as (gate, connector):
             await gate.abandon(connector)
             pool = connector._pools[gate.address]
-            lost = pool.dials[pool.abandoned]
-            pool.abandoned.handshake_began_at -= 5
-            call = asyncio.create_task(fetch(connector, gate.address))
-            for _ in range(20):  # iterations of the loop, in which hardly any time passes
-                await asyncio.sleep(0)
-            assert lost.cancelling()
-            await until(lambda: len(gate.passes) == 2)
-            gate.passes[1].set_result(True)
-            assert (await call).status == 200
+            call = await gate.begin(connector)
 
-    monkeypatch.setattr(http, "INHERITED_SECONDS", INHERITED_SECONDS)
-    run(main())
+            def pause(_):
+                pool.upgrades_resume_at = math.inf
 
-
-def test_connection_of_an_inherited_handshake_serves_only_its_caller(late_member):
-    async def main():
-        async with late_member() as (gate, connector):
-            await gate.abandon(connector)
+            pool.dials[pool.abandoned].add_done_callback(pause)
             gate.passes[0].set_result(True)
-            response = await connector.get(gate.address, "/hello")
-            assert not connector._pools[gate.address].idle
-            response.close()
+            await call
+            await until(lambda: not pool.dials)
+            assert pool.upgrades_resume_at > 0
 
     run(main())
 
@@ -221,21 +255,20 @@ def test_failure_of_an_abandoned_handshake_is_not_logged(late_member):
     run(main())
 
 
-@pytest.mark.parametrize("is_inherited", [False, True])
-def test_close_ends_an_abandoned_handshake_and_begins_no_other(late_member, is_inherited):
+@pytest.mark.parametrize("has_later_call", [False, True])
+def test_close_ends_an_abandoned_handshake_and_begins_no_other(late_member, has_later_call):
     async def main():
         async with late_member() as (gate, connector):
             await gate.abandon(connector)
-            if is_inherited:
-                call = asyncio.create_task(fetch(connector, gate.address))
-                await asyncio.sleep(0)
+            if has_later_call:
+                call = await gate.begin(connector)
             await connector.aclose()
             assert not connector._pools[gate.address].dials
-            if is_inherited:
+            if has_later_call:
                 with pytest.raises(ConnectError):
                     await call
-            await until(lambda: gate.ended == 1)
-            assert len(gate.passes) == 1
+            await until(lambda: gate.ended == 1 + has_later_call)
+            assert len(gate.passes) == gate.ended
 
     run(main())
 
