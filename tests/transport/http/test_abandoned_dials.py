@@ -182,6 +182,21 @@ def test_handshake_continues_if_only_an_earlier_one_has_ended(late_member):
     run(main())
 
 
+def test_dial_that_wins_is_not_lost_if_another_connection_is_idle(late_member):
+    async def main():
+        async with late_member() as (gate, connector):
+            first = await gate.begin(connector)
+            await gate.abandon(connector)
+            last = await gate.begin(connector)
+            gate.passes[0].set_result(True)
+            await first
+            gate.passes[2].set_result(True)
+            await last
+            assert len(connector._pools[gate.address].idle) == 2
+
+    run(main())
+
+
 def test_connection_of_an_abandoned_handshake_serves_only_one_caller(late_member):
     async def main():
         async with late_member() as (gate, connector):
