@@ -11,8 +11,8 @@ import pytest
 
 from clusterconsensus.client import http
 from clusterconsensus.client.connector import ConnectError
-from clusterconsensus.client.http import HttpConnector
-from tests.support.patience import until
+from clusterconsensus.client.http import REPLACE_SECONDS, HttpConnector
+from tests.support.patience import PATIENCE, until
 from tests.transport.certificates import names_of, write
 from tests.transport.helpers import run
 from tests.transport.http.helpers import echo, fetch, listening
@@ -74,7 +74,7 @@ async def copy(reader, writer):
 
 
 @pytest.fixture
-def late_member(tmp_path):
+def late_member(tmp_path, monkeypatch):
     @asynccontextmanager
     async def start():
         reports = []
@@ -90,6 +90,7 @@ def late_member(tmp_path):
         assert not reports
 
     tls = write(tmp_path, names_of("a"))
+    monkeypatch.setattr(http, "REPLACE_SECONDS", PATIENCE)
     return start
 
 
@@ -178,6 +179,68 @@ def test_handshake_continues_if_only_an_earlier_one_has_ended(late_member):
             await call
             gate.passes[1].set_result(True)
             await until(lambda: len(connector._pools[gate.address].idle) == 2)
+
+    run(main())
+
+
+def test_handshake_continues_if_a_later_dial_fails(late_member):
+    async def main():
+        async with late_member() as (gate, connector):
+            await gate.abandon(connector)
+            call = await gate.begin(connector)
+            gate.passes[1].set_result(False)
+            with pytest.raises(ConnectError):
+                await call
+            gate.passes[0].set_result(True)
+            await until(lambda: connector._pools[gate.address].idle)
+
+    run(main())
+
+
+def test_lost_handshake_gives_way_to_one_that_began_five_seconds_later(late_member, monkeypatch):
+    async def main():
+        async with late_member() as (gate, connector):
+            await gate.abandon(connector)
+            pool = connector._pools[gate.address]
+            pool.abandoned.created_at -= 5
+            await gate.abandon(connector)
+            await until(lambda: gate.ended == 1)
+            gate.passes[1].set_result(True)
+            await until(lambda: pool.idle)
+
+    monkeypatch.setattr(http, "REPLACE_SECONDS", REPLACE_SECONDS)
+    run(main())
+
+
+def test_lost_handshake_does_not_pause_upgrades_after_a_fast_dial(late_member, monkeypatch):
+    async def main():
+        async with late_member() as (gate, connector):
+            await gate.abandon(connector)
+            pool = connector._pools[gate.address]
+            call = await gate.begin(connector)
+            [own] = (dial for each, dial in pool.dials.items() if each is not pool.abandoned)
+            own.add_done_callback(lambda _: monkeypatch.setattr(http, "SLOW_DIAL_SECONDS", 0))
+            gate.passes[1].set_result(True)
+            await call
+            await until(lambda: not pool.dials)
+            assert pool.upgrades_resume_at == 0
+
+    monkeypatch.setattr(http, "SLOW_DIAL_SECONDS", PATIENCE)
+    run(main())
+
+
+def test_overtaken_dial_does_not_end_the_pause_of_upgrades(late_member):
+    async def main():
+        async with late_member() as (gate, connector):
+            first = await gate.begin(connector)
+            second = await gate.begin(connector)
+            gate.passes[1].set_result(True)
+            await second
+            pool = connector._pools[gate.address]
+            pool.upgrades_resume_at = math.inf
+            gate.passes[0].set_result(True)
+            await first
+            assert pool.upgrades_resume_at == math.inf
 
     run(main())
 
