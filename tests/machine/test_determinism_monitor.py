@@ -256,6 +256,18 @@ def test_refused_hook_changes_neither_result_nor_collector(allowed, collects, mo
         gc.enable()
 
 
+@pytest.mark.parametrize("readings", range(1, 12))
+def test_limit_that_is_reached_at_any_step_leaves_no_hook(readings, monkeypatch):
+    clock = itertools.chain(itertools.repeat(0.0, readings), itertools.repeat(1.0))
+    monkeypatch.setattr(forbidden_calls, "thread_time", clock.__next__)
+    before = hooks()
+    try:
+        assert Member(Worker()).call("stamp") > 0
+        assert hooks() == before
+    finally:
+        sys.setprofile(None)
+
+
 WITHOUT_SWITCHES = """
 import asyncio, gc, sys
 from dataclasses import dataclass
