@@ -42,6 +42,7 @@ ALL_RELEASES = [
     Release(9, "bf797661"),  # 0.13.0
     Release(9, "e93fcd93"),  # 0.14.0
     Release(9, "f3742a15"),  # 0.15.0
+    Release(9, "87848b79"),  # 0.16.0
 ]
 """The releases, oldest first. The store and ``Machine`` begin at level 3."""
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.harness.processes import ROOT
 from tests.system.rehearsal.commands import StepError, run
 
-FIRST_RELEASE = "f3742a15"  # 0.15.0
+FIRST_RELEASE = "87848b79"  # 0.16.0
 FIRST_LEVEL = 9
 SHOP = Path(__file__).with_name("shop")
 
