@@ -19,14 +19,14 @@ from clusterconsensus.celery.bindings import Binding
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
 from clusterconsensus.store.model.operations import Put
 from tests.celery_adapter.broker_parts import ACCESS, REVOCATIONS, new_prefetch
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 
 
 def message(body):
     return messages.encode({"body": body, "headers": {}, "properties": {"delivery_info": {}}})
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("count", [1, 2, result_watch.MAX_WATCHES + 1, MAX_OPERATIONS + 1])
 async def test_wait_receives_each_stored_and_each_later_value_of_its_keys(cluster, count):
     keys = [b"%03d" % number for number in reversed(range(count))]
@@ -40,7 +40,7 @@ async def test_wait_receives_each_stored_and_each_later_value_of_its_keys(cluste
             assert sorted(found, reverse=True) == [(key, value) for key in keys]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_events_beyond_a_batch_arrive_in_order(cluster):
     store, binding = cluster.process(), Binding("events", "monitor", ".*", True)
     revision = await store.put(binding.key(ACCESS), msgspec.json.encode(binding))
@@ -55,7 +55,7 @@ async def test_events_beyond_a_batch_arrive_in_order(cluster):
             assert [(await anext(stream))["body"] for _ in bodies] == bodies
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_consumer_holds_exactly_its_prefetch_count_as_that_rises(cluster, monkeypatch):
     monkeypatch.setattr(prefetch, "DEFAULT_PREFETCH", 8)
     store, consumer = cluster.process(), new_prefetch()
@@ -70,7 +70,7 @@ async def test_consumer_holds_exactly_its_prefetch_count_as_that_rises(cluster, 
         assert len(consumer.deliveries.held) == len(stored) == (limit or 8)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_revocation_and_purge_remove_more_delay_keys_than_one_change_has(cluster):
     store, ids = cluster.process(), [f"{number:03}" for number in range(MAX_OPERATIONS + 1)]
     command = {"method": "revoke", "arguments": {"task_id": ids}}
@@ -86,7 +86,7 @@ async def test_revocation_and_purge_remove_more_delay_keys_than_one_change_has(c
     assert await REVOCATIONS.read_recent_ids(store) == ids
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_consumer_with_room_takes_each_message_that_arrives_alone(cluster):
     store, consumer = cluster.process(), new_prefetch()
     await consumer.add_feed(store, deliveries.QueueFeed("a"))

@@ -15,7 +15,7 @@ from tests.celery_adapter.broker_parts import new_prefetch
 from tests.celery_adapter.broker_readers import held, keys
 from tests.celery_adapter.broker_site import application
 from tests.harness.waiting import until
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 from tests.support.patience import PATIENCE
 
 TASK = messages.encode({"body": "", "headers": {"task": "a"}, "properties": {"delivery_info": {}}})
@@ -103,7 +103,7 @@ def test_each_delivery_from_the_tenth_is_logged(app, read, monkeypatch, caplog, 
         message.requeue()
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_pause_of_a_requeued_task_grows_to_ten_seconds(cluster):
     store = cluster.process()
     channel = new_prefetch().deliveries
@@ -209,7 +209,7 @@ def test_queues_of_a_slow_reader_take_turns(app, read):
     assert set(read("a", "b", prefetch=4).finish(6)) == {"a", "b"}
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_slow_reader_gets_one_message_for_each_read(cluster):
     store = cluster.process()
     channel = new_prefetch(is_waiting=False, is_slow=True, wants_message=False)
@@ -226,7 +226,7 @@ async def test_slow_reader_gets_one_message_for_each_read(cluster):
     assert len(cluster.changes) == 8
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_message_that_arrives_for_an_absent_reader_returns_at_once(cluster):
     store = cluster.process()
     channel = new_prefetch(is_waiting=False, is_present=False, wants_message=False)
@@ -258,7 +258,7 @@ def test_close_completes_the_acknowledgements_of_a_hub(app, store, read, monkeyp
     assert keys(store, "queue/") == []
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("acknowledges", [False, True])
 async def test_close_returns_a_message_whose_claim_is_in_flight(cluster, acknowledges):
     store = cluster.process()
@@ -275,7 +275,7 @@ async def test_close_returns_a_message_whose_claim_is_in_flight(cluster, acknowl
     assert len(cluster.state.leases) == 0
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("cancels_first", [False, True])
 async def test_close_directly_after_an_acknowledgement_holds_no_message(cluster, cancels_first):
     store = cluster.process()
@@ -292,7 +292,7 @@ async def test_close_directly_after_an_acknowledgement_holds_no_message(cluster,
     assert len(cluster.state.leases) == 0
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_close_in_an_outage_waits_once_for_all_queues(cluster):
     store = cluster.process()
     channel = new_prefetch()

@@ -11,7 +11,7 @@ from clusterconsensus.celery.prefetch import REFILL_SECONDS
 from clusterconsensus.celery.reader import ABSENCE_SECONDS, Reader
 from clusterconsensus.store.model.operations import RevokeLease
 from tests.celery_adapter.broker_parts import new_prefetch
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 
 TASK = messages.encode({"body": "", "headers": {"task": "a"}, "properties": {"delivery_info": {}}})
 
@@ -34,7 +34,7 @@ def test_reader_wants_a_message_in_advance_only_after_a_quick_return(monkeypatch
         assert reader.wants_message == is_quick
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_acknowledgement_of_a_slow_reader_claims_nothing(cluster):
     store = cluster.process()
     channel = new_prefetch(is_waiting=False, is_slow=True, wants_message=False)
@@ -47,7 +47,7 @@ async def test_acknowledgement_of_a_slow_reader_claims_nothing(cluster):
     assert channel.deliveries.held == {}
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(("is_slow", "has_backlog"), [(True, False), (False, True)])
 async def test_one_read_resumes_all_queues(cluster, is_slow, has_backlog):
     store = cluster.process()
@@ -60,7 +60,7 @@ async def test_one_read_resumes_all_queues(cluster, is_slow, has_backlog):
     assert len(channel.deliveries.held) == 2
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_idle_channel_does_not_poll(cluster):
     channel = new_prefetch()
     channel._advance = Mock(wraps=channel._advance)
@@ -69,7 +69,7 @@ async def test_idle_channel_does_not_poll(cluster):
     assert channel._advance.call_count == 1
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_hub_does_not_wait_for_its_acknowledgement(cluster):
     store = cluster.process()
     channel = new_prefetch(hub=Mock())
@@ -81,7 +81,7 @@ async def test_hub_does_not_wait_for_its_acknowledgement(cluster):
     assert await store.queue("celery:a").size() == 0
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_claim_that_overtakes_an_acknowledgement_takes_no_room(cluster):
     store = cluster.process()
     channel = new_prefetch().deliveries

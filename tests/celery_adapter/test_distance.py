@@ -14,7 +14,7 @@ from clusterconsensus.store.model.atomic_operations import Settle, Take, Verdict
 from clusterconsensus.store.model.errors import LeaseNotFoundError
 from tests.celery_adapter.broker_parts import new_prefetch
 from tests.celery_adapter.virtual_workers import PoolWorker, disturb, numbered
-from tests.store.virtual import at_levels, started, stop
+from tests.store.virtual import in_virtual_time, started, stop
 
 ROUND_TRIP, TASK_SECONDS = 0.04, 0.01
 
@@ -60,7 +60,7 @@ async def claim_ahead(cluster, round_trip=ROUND_TRIP):
 
 
 @pytest.mark.slow
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize(("concurrency", "limit"), [(4, 4), (1, 4), (4, 16)])
 async def test_worker_gets_its_prefetch_count_in_each_round_trip(
@@ -76,7 +76,7 @@ async def test_worker_gets_its_prefetch_count_in_each_round_trip(
 
 
 @pytest.mark.slow
-@at_levels(9)
+@in_virtual_time
 async def test_large_prefetch_count_is_claimed_in_few_rounds(cluster):
     store, channel = cluster.process(), new_prefetch()
     await store.queue("celery:a").put_many(numbered(255))
@@ -86,7 +86,7 @@ async def test_large_prefetch_count_is_claimed_in_few_rounds(cluster):
     assert len(channel.deliveries.held) == 255
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_rounds_start_small_again_after_a_failure(cluster):
     async def change_over_narrow_link(operation, *, timeout=None):
         if not isinstance(operation, Take):
@@ -108,7 +108,7 @@ async def test_rounds_start_small_again_after_a_failure(cluster):
     assert len(channel.deliveries.held) == 20
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("steps", range(6))
 @pytest.mark.parametrize("error", [NotAppliedError, LeaseNotFoundError])
 async def test_round_that_fails_as_it_is_cancelled_ends_quietly(cluster, error, steps):
@@ -136,7 +136,7 @@ async def test_round_that_fails_as_it_is_cancelled_ends_quietly(cluster, error, 
     channel._reader.fail.assert_not_called()
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_delay_keys_of_a_round_are_read_in_one_round_trip(cluster):
     async def ask_from_afar(questions, **options):
         await asyncio.sleep(ROUND_TRIP)
@@ -157,7 +157,7 @@ async def test_delay_keys_of_a_round_are_read_in_one_round_trip(cluster):
     assert [each["headers"]["number"] for each in payloads if each.get("is_revoked")] == [5]
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("is_late", [False, True])
 async def test_long_tasks_are_not_claimed_ahead(cluster, pool, is_late):
     rng, store = random.Random(1), distant_store(cluster)
@@ -173,7 +173,7 @@ async def test_long_tasks_are_not_claimed_ahead(cluster, pool, is_late):
 
 
 @pytest.mark.slow
-@at_levels(9)
+@in_virtual_time
 async def test_tasks_that_end_together_are_not_claimed_too_soon(cluster, pool):
     store = distant_store(cluster)
     await store.queue("celery:a").put_many(numbered(80))
@@ -185,7 +185,7 @@ async def test_tasks_that_end_together_are_not_claimed_too_soon(cluster, pool):
     await stop(running)
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("round_trip", [ROUND_TRIP, 1])
 async def test_early_messages_return_within_a_round_trip_as_undelivered(cluster, round_trip):
     store, channel = await claim_ahead(cluster, round_trip)
@@ -204,7 +204,7 @@ async def test_early_messages_return_within_a_round_trip_as_undelivered(cluster,
     assert count_returns(cluster) == 0
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_gathered_acknowledgement_admits_the_oldest_early_message(cluster):
     store, channel = await claim_ahead(cluster)
     _, *later = channel.early
@@ -214,7 +214,7 @@ async def test_gathered_acknowledgement_admits_the_oldest_early_message(cluster)
     assert len(channel.gathered) == 1
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("end", ["close", "release_all"])
 async def test_early_messages_return_with_the_others(cluster, end):
     store, channel = await claim_ahead(cluster)
@@ -228,7 +228,7 @@ async def test_early_messages_return_with_the_others(cluster, end):
 
 
 @pytest.mark.costly(2)
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize(("limit", "failure_rate"), [(4, 0), (4, 0.05), (16, 0.05)])
 async def test_order_survives_returns_of_early_messages(
@@ -254,7 +254,7 @@ async def test_order_survives_returns_of_early_messages(
 
 
 @pytest.mark.slow
-@at_levels(9)
+@in_virtual_time
 async def test_queue_that_fills_later_gets_equal_turns(cluster, pool):
     store = distant_store(cluster)
     await store.queue("celery:a").put_many(numbered(100))
@@ -268,7 +268,7 @@ async def test_queue_that_fills_later_gets_equal_turns(cluster, pool):
 
 
 @pytest.mark.slow
-@at_levels(9)
+@in_virtual_time
 async def test_two_workers_share_a_backlog_and_return_nothing(cluster, pool):
     rng = random.Random(1)
     await cluster.process().queue("celery:a").put_many(numbered(120))

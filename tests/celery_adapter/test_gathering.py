@@ -13,7 +13,7 @@ from clusterconsensus.celery.deliveries import QueueFeed
 from clusterconsensus.store.model.atomic_operations import Take
 from tests.celery_adapter.broker_parts import new_prefetch
 from tests.harness.waiting import until
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 
 TASK = messages.encode({"body": "", "headers": {"task": "a"}, "properties": {"delivery_info": {}}})
 
@@ -66,7 +66,7 @@ def test_late_acknowledgements_wait_and_are_not_lost(worker, store, end):
     until(lambda: store.queue("celery:celery").size() == (1 if end == "as many as wait" else 2))
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_gathered_acknowledgements_leave_after_ten_milliseconds_in_the_next_claims(cluster):
     store, channel = cluster.process(), new_prefetch(hub=Mock())
     await store.queue("celery:a").put_many([TASK] * 20)
@@ -86,7 +86,7 @@ async def test_gathered_acknowledgements_leave_after_ten_milliseconds_in_the_nex
     assert len(channel.deliveries.held) == len(cluster.state.leases) == 8
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("is_partitioned", [False, True])
 async def test_acknowledgement_does_not_wait_for_a_round_in_flight(cluster, is_partitioned):
     store, channel = cluster.process(), new_prefetch(hub=Mock())
@@ -107,7 +107,7 @@ async def test_acknowledgement_does_not_wait_for_a_round_in_flight(cluster, is_p
     assert await store.queue("celery:a").size() == 2
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_acknowledgements_that_end_during_a_round_leave_in_the_next_at_once(cluster):
     store, channel = cluster.process(), new_prefetch(hub=Mock())
     await store.queue("celery:a").put_many([TASK] * 20)
@@ -129,7 +129,7 @@ async def test_acknowledgements_that_end_during_a_round_leave_in_the_next_at_onc
     assert not any(map(channel.may_gather, channel.deliveries.held))
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(("waiting", "held"), [(1, 2), (100, 1)])
 async def test_round_waits_for_an_acknowledgement_only_if_many_tasks_wait(cluster, waiting, held):
     store, channel = cluster.process(), new_prefetch(hub=Mock(), waiting_tasks=waiting)

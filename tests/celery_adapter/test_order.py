@@ -13,7 +13,7 @@ from clusterconsensus.store.model.atomic_operations import RenewLeases, Settle, 
 from tests.celery_adapter.broker_parts import new_prefetch
 from tests.celery_adapter.broker_site import Site
 from tests.celery_adapter.virtual_workers import SoloWorker, disturb, numbered
-from tests.store.virtual import at_levels, only_at_levels, started
+from tests.store.virtual import in_virtual_time, started
 
 
 @pytest.fixture(autouse=True)
@@ -23,7 +23,7 @@ def virtual_readers(monkeypatch):
 
 
 @pytest.mark.slow
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("failure_rate", [0, 0.05])
 @pytest.mark.parametrize("limit", [1, 4, 16, 0])
 async def test_order_survives_long_tasks_slow_responses_and_failures(cluster, limit, failure_rate):
@@ -37,7 +37,7 @@ async def test_order_survives_long_tasks_slow_responses_and_failures(cluster, li
     assert not any(each["properties"]["delivery_info"]["redelivered"] for each in worker.received)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_next_round_runs_while_the_reader_takes_the_previous_one(cluster):
     store = cluster.process()
     await store.queue("celery:a").put_many(numbered(100))
@@ -48,7 +48,7 @@ async def test_next_round_runs_while_the_reader_takes_the_previous_one(cluster):
     assert store.now() - began < 1.25  # the tasks take 1 s, and a pause for each round 0.4 s
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_round_in_flight_does_not_overtake_the_messages_of_an_absent_reader(cluster):
     store = cluster.process()
     await store.queue("celery:a").put_many(numbered(12))
@@ -58,7 +58,7 @@ async def test_round_in_flight_does_not_overtake_the_messages_of_an_absent_reade
     assert worker.numbers() == list(range(12))
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_other_consumer_gets_the_unseen_messages_of_an_absent_reader(cluster):
     store = cluster.process()
     await store.queue("celery:a").put_many(numbered(12))
@@ -71,7 +71,7 @@ async def test_other_consumer_gets_the_unseen_messages_of_an_absent_reader(clust
     await running
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_claim_waits_for_a_return_that_an_outage_delays_beyond_a_lease(cluster):
     async def refuse_returns(operation, *, timeout=None):
         if isinstance(operation, Settle) and store.now() < 2 * deliveries.LEASE_SECONDS:
@@ -92,7 +92,7 @@ async def test_claim_waits_for_a_return_that_an_outage_delays_beyond_a_lease(clu
     assert worker.numbers() == [0, 1, 2]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_return_of_one_queue_does_not_delay_another(cluster):
     store, channel = cluster.process(), new_prefetch().deliveries
     for queue in "ab":
@@ -119,7 +119,7 @@ def test_reader_that_returns_while_its_messages_do_gets_the_oldest():
     assert [each["properties"]["delivery_tag"] for each in taken] == ["a", "b"]
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("limit", [1, 2, 4, 16])
 async def test_two_backlogs_get_equal_turns(cluster, limit):
     store = cluster.process()
@@ -130,7 +130,7 @@ async def test_two_backlogs_get_equal_turns(cluster, limit):
     assert abs(len(worker.numbers("a")) - 20) <= limit
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_two_backlogs_divide_the_room_that_is_freed_at_once(cluster):
     store, channel = cluster.process(), new_prefetch()
     await channel.set_limit(store, 16)
@@ -145,7 +145,7 @@ async def test_two_backlogs_divide_the_room_that_is_freed_at_once(cluster):
     assert sorted(tag[0] for tag in set(channel.deliveries.held) - earlier) == list("aaabbb")
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_get_whose_lease_expires_before_the_response_claims_again(cluster):
     store = cluster.process()
     await store.queue("celery:a").put_many(numbered(2))
@@ -155,7 +155,7 @@ async def test_get_whose_lease_expires_before_the_response_claims_again(cluster)
     assert (await getting)["headers"] == {"number": 0}
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_round_has_a_limit_and_few_claims_pass_the_end_of_a_backlog(cluster, monkeypatch):
     monkeypatch.setattr(prefetch, "MAX_ROUND", 4)
     store, channel = cluster.process(), new_prefetch()
@@ -169,16 +169,6 @@ async def test_round_has_a_limit_and_few_claims_pass_the_end_of_a_backlog(cluste
         assert len(channel.deliveries.held) == count
     claims = [each for each in cluster.changes if isinstance(each, Take)]
     assert [each.wait for each in claims] == [True, *[False] * 14, True]
-
-
-@only_at_levels(3, reason="later levels remove and claim in one change")
-async def test_members_that_cannot_settle_in_a_claim_still_deliver_all(cluster):
-    store = cluster.process()
-    for value in numbered(5):
-        await store.queue("celery:a").put(value)
-    worker = SoloWorker(store)
-    await worker.run(5, 1, lambda: 0)
-    assert worker.numbers() == list(range(5))
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from clusterconsensus.sync.wrapper import wrapped
 from tests.celery_adapter.broker_parts import ACCESS
 from tests.celery_adapter.broker_readers import keys
 from tests.harness.waiting import until
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 from tests.support.error_table import example
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background
@@ -175,7 +175,7 @@ async def count_chunks(store):
     return len((await store.range(CHUNKS)).kvs)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_old_requester_gets_an_error_and_the_chunks_expire(cluster):
     notice = await send_large_reply(store := cluster.process())
     assert "needs clusterconsensus 0.12.0" in json.loads(notice["body"])["w"]["error"]
@@ -186,7 +186,7 @@ async def test_old_requester_gets_an_error_and_the_chunks_expire(cluster):
     assert await replies.with_whole_body(store, ACCESS, notice) == notice
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("is_compacted", [False, True])
 async def test_chunks_are_read_after_a_compaction_or_by_two_listeners(cluster, is_compacted):
     notice = await send_large_reply(store := cluster.process())
@@ -198,7 +198,7 @@ async def test_chunks_are_read_after_a_compaction_or_by_two_listeners(cluster, i
         assert await count_chunks(store) == 0
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_reply_that_exceeds_the_quota_becomes_an_error_and_leaves_no_chunk(cluster):
     async def put_or_refuse(key, value, **options):
         if key.startswith(CHUNKS) and key.endswith("/1"):
@@ -212,7 +212,7 @@ async def test_reply_that_exceeds_the_quota_becomes_an_error_and_leaves_no_chunk
     assert await count_chunks(store) == 0
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("leaves_after_seconds", [0, 1.5])
 async def test_reply_to_a_departed_requester_leaves_nothing(cluster, leaves_after_seconds):
     store, requester = cluster.process(), cluster.process()
@@ -227,7 +227,7 @@ async def test_reply_to_a_departed_requester_leaves_nothing(cluster, leaves_afte
     assert (await requester.range()).kvs == ()
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("limit", ["MAX_UNSENT_REPLIES", "MAX_UNSENT_BYTES"])
 async def test_unsent_replies_are_limited(cluster, monkeypatch, caplog, limit):
     reply = prepared(10)

@@ -27,7 +27,7 @@ from tests.celery_adapter import backend_support, broker_site
 from tests.celery_adapter.broker_parts import ACCESS
 from tests.harness.waiting import until
 from tests.store.recorded import Requests
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 from tests.support.patience import PATIENCE
 
 
@@ -132,14 +132,14 @@ def test_delayed_hard_time_limit_kills_only_the_process_of_the_running_try(
     assert consumer.pool.mock_calls == [call.terminate_job("running", signal.SIGKILL)] * is_killed
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_events_without_a_listener_are_not_written(cluster):
     await events.send_event(cluster.process(), ACCESS, "events", "key", b"event")
     await asyncio.sleep(1)
     assert cluster.changes == []
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_consumer_outlasts_an_outage_with_pauses_and_one_warning(cluster, caplog):
     store, fail = cluster.process(), Mock()
     attempt = Mock(side_effect=[NoMasterError("none"), NoMasterError("none"), asyncio.sleep(0, 7)])
@@ -148,7 +148,7 @@ async def test_consumer_outlasts_an_outage_with_pauses_and_one_warning(cluster, 
     assert [each.levelname for each in caplog.records].count("WARNING") == 1
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("keys", [[b"a"], [b"a", b"b"]])
 async def test_wait_on_a_shared_store_misses_no_value_between_its_requests(cluster, keys):
     async def next_events(question):

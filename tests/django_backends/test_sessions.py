@@ -16,8 +16,6 @@ from django.test import RequestFactory
 from clusterconsensus import OutcomeUnknownError, SettingsError
 from clusterconsensus.django import cache, sessions
 from clusterconsensus.django.testing import temporary_store
-from clusterconsensus.feature_levels import FEATURE_LEVEL
-from clusterconsensus.store.model.atomic_operations import OPERATION_LEVELS, CacheReplace
 from tests.django_backends.project import BACKEND, project
 
 
@@ -192,14 +190,3 @@ def test_save_uses_the_encoding_of_a_custom_cache(backend):
 def test_session_that_was_never_loaded_is_not_created_by_a_save():
     with pytest.raises(UpdateError):
         sessions.SessionStore("nosuchsession").save()
-
-
-def test_save_works_while_a_member_is_too_old_to_replace_an_entry(monkeypatch):
-    monkeypatch.setitem(OPERATION_LEVELS, CacheReplace, FEATURE_LEVEL + 1)
-    session = sessions.SessionStore(key := saved())
-    session["user"] = "bob"
-    session.save()
-    assert visit(key) == ("bob", {})
-    sessions.SessionStore(key).flush()
-    with pytest.raises(UpdateError):
-        session.save()

@@ -13,7 +13,7 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import LeaseLostError, StoreError
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
 from clusterconsensus.store.running.loops import JobLoop
-from tests.store.virtual import at_levels, hold, started
+from tests.store.virtual import hold, in_virtual_time, started
 
 
 def now():
@@ -37,7 +37,7 @@ async def next_try(cluster):
 
 
 @pytest.mark.parametrize("how", ["close", "stop"])
-@at_levels(3, 4, 5)
+@in_virtual_time
 async def test_running_job_uses_the_store_and_is_acknowledged_during_a_stop(cluster, how):
     async def job(entry):
         await asyncio.sleep(5)
@@ -54,7 +54,7 @@ async def test_running_job_uses_the_store_and_is_acknowledged_during_a_stop(clus
 
 
 @pytest.mark.slow
-@at_levels(3, 4, 5)
+@in_virtual_time
 async def test_stop_at_any_moment_runs_each_entry_once_with_its_first_try(cluster):
     async def job(entry):
         await asyncio.sleep(0.002)
@@ -75,7 +75,7 @@ async def test_stop_at_any_moment_runs_each_entry_once_with_its_first_try(cluste
 
 
 @pytest.mark.slow
-@at_levels(4, 5)
+@in_virtual_time
 async def test_stop_at_any_moment_runs_a_claimed_tick(cluster):
     async def job(tick):
         ticks.append(tick)
@@ -92,7 +92,7 @@ async def test_stop_at_any_moment_runs_a_claimed_tick(cluster):
     assert [each.previous for each in ticks[1:]] == [each.time for each in ticks[:-1]]
 
 
-@at_levels(3, 4, 5, 6, 7)
+@in_virtual_time
 async def test_job_beyond_its_grace_is_requeued_without_using_a_try(cluster, caplog):
     store = cluster.process()
     loop = await started((await filled(store, max_tries=1)).run(hang, grace=7))
@@ -104,7 +104,7 @@ async def test_job_beyond_its_grace_is_requeued_without_using_a_try(cluster, cap
     assert "a stop interrupted entry" in caplog.text
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_close_lets_the_job_of_a_tick_record_its_success(cluster):
     async def job(tick):
         began.set()
@@ -119,7 +119,7 @@ async def test_close_lets_the_job_of_a_tick_record_its_success(cluster):
 
 
 @pytest.mark.slow
-@at_levels(5)
+@in_virtual_time
 async def test_many_idle_loops_stop_at_once_even_in_an_outage(cluster):
     store = cluster.process()
     queue, schedule = store.queue("x"), store.schedule("x", every=3600)
@@ -130,7 +130,7 @@ async def test_many_idle_loops_stop_at_once_even_in_an_outage(cluster):
     assert now() - began < 0.1
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_stop_affects_one_object_including_its_later_loops(cluster):
     store, seen = cluster.process(), asyncio.Queue()
     queue = await filled(store)
@@ -142,14 +142,14 @@ async def test_stop_affects_one_object_including_its_later_loops(cluster):
     assert not loop.done()
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_job_that_stops_its_loop_is_acknowledged(cluster):
     queue = await filled(cluster.process(), 2)
     await asyncio.wait_for(queue.run(lambda _: queue.stop()), 1)
     assert await next_try(cluster) == (b"1", 1)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_jobs_that_close_the_store_do_not_wait_for_each_other(cluster):
     async def job(_):
         await asyncio.sleep(0.5)
@@ -161,7 +161,7 @@ async def test_jobs_that_close_the_store_do_not_wait_for_each_other(cluster):
     assert await cluster.process().queue("x").size() == 2
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_cancelled_close_interrupts_the_job(cluster):
     store = cluster.process()
     loop = await started((await filled(store)).run(hang))
@@ -170,7 +170,7 @@ async def test_cancelled_close_interrupts_the_job(cluster):
     assert await asyncio.wait_for(loop, 1) is None
 
 
-@at_levels(4, 5)
+@in_virtual_time
 async def test_close_lets_a_take_block_finish_and_refuses_the_next(cluster):
     async def consume(seconds):
         while True:
@@ -187,7 +187,7 @@ async def test_close_lets_a_take_block_finish_and_refuses_the_next(cluster):
     assert await next_try(cluster) == (b"2", 1)
 
 
-@at_levels(4, 5)
+@in_virtual_time
 async def test_time_limit_fails_each_try_and_each_tick(cluster, caplog):
     store = cluster.process()
     queue = await filled(store, max_tries=2)
@@ -199,7 +199,7 @@ async def test_time_limit_fails_each_try_and_each_tick(cluster, caplog):
     assert "in hang" in caplog.text
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_job_that_ignores_cancellation_holds_neither_its_entry_nor_the_close(cluster):
     async def stubborn(_):
         while not may_end.is_set():
@@ -215,7 +215,7 @@ async def test_job_that_ignores_cancellation_holds_neither_its_entry_nor_the_clo
     await loop
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_exit_of_a_job_is_a_failure_that_backs_off(cluster):
     async def job(entry):
         times.append(now())
@@ -230,13 +230,13 @@ async def test_exit_of_a_job_is_a_failure_that_backs_off(cluster):
 
 
 @pytest.mark.parametrize("option", [{"time_limit": 0}, {"time_limit": -1}, {"grace": -1}])
-@at_levels(5)
+@in_virtual_time
 async def test_invalid_durations_are_rejected(cluster, option):
     with pytest.raises(ValueError, match=next(iter(option))):
         await cluster.process().queue("x").run(hang, **option)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_registered_jobs_run_concurrently_per_queue_and_only_inside_the_block(cluster):
     jobs, running = Jobs(cluster.process(), concurrency=3), []
 
@@ -261,7 +261,7 @@ async def test_registered_jobs_run_concurrently_per_queue_and_only_inside_the_bl
     assert (running.count("wide"), running.count("narrow")) == (5, 2)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_decorated_async_function_is_awaited(cluster):
     jobs, seen = Jobs(cluster.process()), asyncio.Queue()
     job = jobs.queue("x", int)(functools.wraps(seen.put)(lambda value: seen.put(value)))
@@ -270,7 +270,7 @@ async def test_decorated_async_function_is_awaited(cluster):
         assert await seen.get() == 7
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_registered_loop_restarts_after_a_lasting_error(cluster, monkeypatch, caplog):
     async def refuse(*arguments, **options):
         raise StoreError("refused")
@@ -304,7 +304,7 @@ async def by_hand(schedule, form, job):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["for", "claim"])
-@at_levels(3, 5)
+@in_virtual_time
 async def test_close_at_any_moment_records_the_success_of_a_short_tick_block(cluster, form):
     async def job(tick):
         await asyncio.sleep(0.01)
@@ -323,7 +323,7 @@ async def test_close_at_any_moment_records_the_success_of_a_short_tick_block(clu
 
 
 @pytest.mark.parametrize("form", ["for", "claim"])
-@at_levels(5)
+@in_virtual_time
 async def test_store_that_waits_for_a_job_claims_no_tick(cluster, form):
     store = cluster.process()
     await started((await filled(store)).run(hang))
@@ -333,7 +333,7 @@ async def test_store_that_waits_for_a_job_claims_no_tick(cluster, form):
     assert not parse_record(await cluster.process().entry(SCHEDULES + b"s")).token
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_store_that_waits_for_a_job_refuses_take_without_a_request(cluster):
     store = cluster.process()
     queue = await filled(store, 2)
@@ -346,7 +346,7 @@ async def test_store_that_waits_for_a_job_refuses_take_without_a_request(cluster
     await closing
 
 
-@at_levels(3, 4, 5, 6, 7)
+@in_virtual_time
 async def test_take_block_that_a_close_interrupts_keeps_its_try(cluster):
     store = cluster.process()
     block = await started(hold((await filled(store, max_tries=1)).take()))
@@ -355,7 +355,7 @@ async def test_take_block_that_a_close_interrupts_keeps_its_try(cluster):
     assert await next_try(cluster) == (b"0", 1)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_job_that_returns_when_its_time_limit_cancels_it_has_failed(cluster):
     async def job(entry):
         with contextlib.suppress(asyncio.CancelledError):
@@ -369,7 +369,7 @@ async def test_job_that_returns_when_its_time_limit_cancels_it_has_failed(cluste
 
 @pytest.mark.parametrize("grace", [2, 600], ids=["grace ends", "acknowledgement fails"])
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
-@at_levels(7)
+@in_virtual_time
 async def test_job_that_finishes_in_an_outage_is_logged_as_unacknowledged(
     cluster, caplog, monkeypatch, kind, grace
 ):
@@ -390,7 +390,7 @@ async def test_job_that_finishes_in_an_outage_is_logged_as_unacknowledged(
     assert not any(each.exc_info for each in caplog.records)  # the job has not failed
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_tick_whose_job_fails_in_an_outage_is_not_logged_as_finished(cluster, caplog):
     async def job(_):
         began.set()

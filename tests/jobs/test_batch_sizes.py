@@ -8,7 +8,7 @@ from clusterconsensus.jobs import RetryLater
 from clusterconsensus.jobs.tasks import listing, records, registered, result
 from clusterconsensus.store.recipes import bulk_put, cancellation, dead_letters
 from tests.jobs.virtual_tasks import app, fail, keys
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 
 
 def calls(count):
@@ -19,7 +19,7 @@ def ids(results):
     return [each.id for each in results]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_tasks_beyond_one_step_are_added_and_listed_in_order(cluster):
     (jobs, task), count = app(cluster), bulk_put.STEP_WRITES // 5 + 1
     added = await task.using(priority=7, delay=60).enqueue_many(calls(count))
@@ -29,7 +29,7 @@ async def test_tasks_beyond_one_step_are_added_and_listed_in_order(cluster):
     assert ids(first + await jobs.results("waiting", after=first[-1])) == ids(added)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_running_tasks_beyond_a_batch_are_listed_after_postponed_ones(cluster, monkeypatch):
     async def work(number):
         if number < 4:
@@ -47,7 +47,7 @@ async def test_running_tasks_beyond_a_batch_are_listed_after_postponed_ones(clus
 
 
 @pytest.mark.slow
-@at_levels(9)
+@in_virtual_time
 async def test_failed_tasks_beyond_a_page_are_listed_and_requeued(cluster):
     jobs, task = app(cluster, fail)
     added = await task.enqueue_many(calls(max(dead_letters.PAGE, listing.BATCH) + 2))
@@ -59,7 +59,7 @@ async def test_failed_tasks_beyond_a_page_are_listed_and_requeued(cluster):
     assert ids(await jobs.results("waiting")) == ids(added)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_waits_beyond_the_limit_of_readers_do_not_delay_another(cluster):
     jobs, task = app(cluster)
     late = await task.using(delay=5).enqueue(1)
@@ -69,7 +69,7 @@ async def test_waits_beyond_the_limit_of_readers_do_not_delay_another(cluster):
         assert await (await task.enqueue(2)).wait(timeout=1) == 2
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_sweep_closes_orphans_beyond_a_page_in_each_queue(cluster, monkeypatch):
     monkeypatch.setattr(records, "PAGE", 2)
     jobs, first = app(cluster)
@@ -83,7 +83,7 @@ async def test_sweep_closes_orphans_beyond_a_page_in_each_queue(cluster, monkeyp
     assert await keys(jobs) == []
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(("limit", "value"), [("MAX_KEPT", 2), ("MAX_KEPT_BYTES", 25_000)])
 async def test_failure_beyond_the_allowance_is_not_kept(cluster, limit, value, monkeypatch):
     monkeypatch.setattr(records, limit, value)
@@ -94,7 +94,7 @@ async def test_failure_beyond_the_allowance_is_not_kept(cluster, limit, value, m
     assert [bool(await jobs.get_result(each.id)) for each in added] == [True, True, False]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_clear_frees_the_arguments_of_tasks_one_page_at_a_time(cluster):
     (jobs, task), count = app(cluster), cancellation.TASKS_PAGE + 1
     await task.enqueue_many([("argument",)] * count)

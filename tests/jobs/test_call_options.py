@@ -18,7 +18,7 @@ from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.store.call_table import KEYS, ORDER, done, finish
 from tests.store.recorded import TIMEOUT, Requests
-from tests.store.virtual import Cluster, at_levels, run
+from tests.store.virtual import Cluster, in_virtual_time, run
 from tests.support.options import options_of, subsets
 
 SOURCES = {
@@ -96,7 +96,7 @@ def test_options_of_a_call_reach_an_async_and_a_blocking_store(check):
         finish(check(store, Requests(wrapped(store))))
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("omitted", [(), *zip(TASK), tuple(TASK)], ids="+".join)
 async def test_task_follows_its_options_or_their_defaults(cluster, omitted):
     options = {name: value for name, value in TASK.items() if name not in omitted}
@@ -143,7 +143,7 @@ async def register(jobs, kind, function, count=1, **options):
         await jobs.queue("q", **options)(with_value).put_many(range(count))
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("grace", [2, 9])
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ async def test_job_runs_in_its_context_until_its_limit_or_grace_ends(cluster, ki
     assert seconds == [min(grace, limit.get("time_limit", 6))]
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("kind", ["queue", "task"])
 @pytest.mark.parametrize("general", [{}, {"concurrency": 3}], ids=str)
 @pytest.mark.parametrize("own", [{}, {"concurrency": 1}, {"concurrency": 4}], ids=str)
@@ -188,7 +188,7 @@ async def test_concurrency_of_a_queue_replaces_the_general_one(cluster, kind, ge
     assert len(starts) == (general | own).get("concurrency", 1)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_every_combination_of_a_listings_options_selects_its_tasks(cluster):
     jobs = Jobs(cluster.process())
     for name in ("a", "b", "bb"):
@@ -202,7 +202,7 @@ async def test_every_combination_of_a_listings_options_selects_its_tasks(cluster
         assert [each.id for each in found] == expected[: options.get("limit")]
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(("stops", "status"), [(False, "waiting"), (True, "taken")])
 async def test_job_that_ignores_its_limit_keeps_its_entry_only_on_request(cluster, stops, status):
     async def work(value: int):

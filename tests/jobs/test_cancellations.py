@@ -11,7 +11,7 @@ import pytest
 from clusterconsensus.jobs import Jobs, TaskFailedError
 from clusterconsensus.jobs.runner import RESTART_SECONDS
 from clusterconsensus.store.running.executor import await_job
-from tests.store.virtual import at_levels, started
+from tests.store.virtual import in_virtual_time, started
 
 KINDS = ["queue.run", "schedule.run", "jobs.queue", "jobs.schedule", "jobs.task"]
 
@@ -59,7 +59,7 @@ async def running(kind, store, job):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("first", [read_slowly, leave_a_timer, cancel_and_return])
-@at_levels(9)
+@in_virtual_time
 async def test_cancellation_by_a_job_reaches_no_other_job(cluster, caplog, kind, first):
     async def job(tick):
         number = next(numbers)
@@ -74,7 +74,7 @@ async def test_cancellation_by_a_job_reaches_no_other_job(cluster, caplog, kind,
     assert ("the job was cancelled" in caplog.text) == fails
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_cancelled_task_uses_its_tries_and_keeps_the_error(cluster):
     jobs, runs = Jobs(cluster.process()), []
 
@@ -90,7 +90,7 @@ async def test_cancelled_task_uses_its_tries_and_keeps_the_error(cluster):
 
 
 @pytest.mark.parametrize("steps", range(4))
-@at_levels(9)
+@in_virtual_time
 async def test_cancellation_of_run_ends_it_also_at_the_end_of_a_job(cluster, steps):
     async def job(entry):
         asyncio.get_running_loop().call_soon(loop.cancel)
@@ -104,7 +104,7 @@ async def test_cancellation_of_run_ends_it_also_at_the_end_of_a_job(cluster, ste
     assert loop.cancelled()
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_loop_that_is_cancelled_without_a_stop_is_logged_and_restarted(cluster, caplog):
     jobs, done = Jobs(cluster.process(), concurrency=1), []
 
@@ -122,7 +122,7 @@ async def test_loop_that_is_cancelled_without_a_stop_is_logged_and_restarted(clu
     assert caplog.text.count("the loop of queue 'x' was cancelled") == 1
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_error_outside_the_loops_is_logged_and_ends_the_worker(cluster, caplog):
     jobs, ends = Jobs(cluster.process()), []
     jobs.schedule("x", every=1)(leave_a_timer)
@@ -133,7 +133,7 @@ async def test_error_outside_the_loops_is_logged_and_ends_the_worker(cluster, ca
     assert "ZeroDivisionError" in caplog.text
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_job_owns_the_locks_of_its_loop_and_of_earlier_jobs(cluster):
     async def job(entry):
         with pytest.raises(RuntimeError, match="not reentrant"):
@@ -152,7 +152,7 @@ async def test_job_owns_the_locks_of_its_loop_and_of_earlier_jobs(cluster):
     assert await cluster.process().lock("leader").acquire(timeout=0)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_job_that_ends_just_before_a_cancellation_is_acknowledged(cluster):
     async def job(entry):
         done.set()
@@ -166,7 +166,7 @@ async def test_job_that_ends_just_before_a_cancellation_is_acknowledged(cluster)
     assert (loop.cancelled(), await queue.status(id)) == (True, None)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_timeout_at_the_end_of_a_job_leaves_no_cancellation(cluster):
     async with asyncio.timeout(None) as limit:
         await await_job(limit.reschedule, 0)
@@ -174,7 +174,7 @@ async def test_timeout_at_the_end_of_a_job_leaves_no_cancellation(cluster):
     assert (limit.expired(), asyncio.current_task().cancelling()) == (True, 0)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_failure_of_a_task_is_logged_with_its_context_variables(cluster, caplog, monkeypatch):
     jobs, tenant, seen = Jobs(cluster.process()), contextvars.ContextVar("tenant"), []
 

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from clusterconsensus import ConsensusError
-from clusterconsensus.feature_levels import EXPLAINED_LEVEL
 from clusterconsensus.store import LeaseLostError, StoreClient, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Take
 from clusterconsensus.store.model.layout import CONSUMER_LOST, Deliveries, Failure
@@ -17,7 +16,7 @@ from clusterconsensus.store.recipes.queue import charged_tries, count_outage
 from clusterconsensus.store.running import charges
 from clusterconsensus.store.running.isolation import APART_SECONDS, WAIT_SECONDS
 from tests.jobs.suspects import Workers, is_blamed, lose, now, suspect
-from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
+from tests.store.virtual import hold, in_virtual_time, only_at_levels, started, stop
 from tests.sync.helpers import served
 
 
@@ -27,7 +26,7 @@ from tests.sync.helpers import served
     ("processes", "max_tries", "culprits"),
     [(1, 5, 3), *(pytest.param(*each, marks=pytest.mark.slow) for each in [(1, 2, 8), (3, 5, 6)])],
 )
-@at_levels(6)
+@in_virtual_time
 async def test_long_jobs_outlive_several_culprits(cluster, form, processes, max_tries, culprits):
     workers, killers = Workers(cluster, form, max_tries), [f"2.{n}!" for n in range(culprits)]
     letters = await workers.empty(processes, a=["120", "121"], b=killers)
@@ -36,7 +35,7 @@ async def test_long_jobs_outlive_several_culprits(cluster, form, processes, max_
 
 
 @pytest.mark.slow
-@at_levels(6)
+@in_virtual_time
 async def test_long_job_outlives_culprits_that_arrive_one_by_one(cluster):
     workers = Workers(cluster)
     for number in range(6):
@@ -46,7 +45,7 @@ async def test_long_job_outlives_culprits_that_arrive_one_by_one(cluster):
 
 
 @pytest.mark.slow
-@at_levels(6)
+@in_virtual_time
 async def test_slow_culprit_does_not_bury_long_jobs(cluster):
     workers = Workers(cluster, max_tries=5)
     letters = await workers.empty(a=["120", "50!"], b=["121", "122"])
@@ -57,7 +56,7 @@ async def test_slow_culprit_does_not_bury_long_jobs(cluster):
 @pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [(4, 2), (2, 4)])
 @pytest.mark.parametrize("seconds", [100, 1500])
-@at_levels(6)
+@in_virtual_time
 async def test_suspects_are_kept_apart_for_a_bounded_time_and_delay_no_other_work(
     cluster, first, second, seconds
 ):
@@ -77,7 +76,7 @@ async def test_suspects_are_kept_apart_for_a_bounded_time_and_delay_no_other_wor
     ("losses", "buried", "stays_blamed"),
     [(8, 0, True), (8, 1, False), (13, 1, True), (27, 9, False), (28, 9, True)],
 )
-@at_levels(6)
+@in_virtual_time
 async def test_buried_culprits_excuse_a_bounded_number_of_losses(
     cluster, losses, buried, stays_blamed
 ):
@@ -107,7 +106,7 @@ async def outage(store, seconds):
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [12, 100])
 @pytest.mark.parametrize("job_seconds", [1000, 1])
-@at_levels(6)
+@in_virtual_time
 async def test_outages_that_the_process_survives_use_no_tries(cluster, seconds, job_seconds):
     async def job():
         async with queue.take() as entry:
@@ -124,7 +123,7 @@ async def test_outages_that_the_process_survives_use_no_tries(cluster, seconds, 
     assert (tries, await queue.dead()) == ([1] * 8, [])
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_outage_is_refunded_after_another_process_has_taken_the_entry(cluster):
     store, other = cluster.process(), cluster.process().queue("x")
     await other.put("long")
@@ -137,7 +136,7 @@ async def test_outage_is_refunded_after_another_process_has_taken_the_entry(clus
     await stop(first)
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_outage_makes_a_dead_letter_with_one_try(cluster):
     queue = cluster.process().queue("x", ttl=5, max_tries=1)
     await queue.put("once")
@@ -149,7 +148,7 @@ async def test_outage_makes_a_dead_letter_with_one_try(cluster):
     await stop(running)
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_outage_uses_a_try_if_the_consumer_counts_it(cluster):
     async def job():
         async with queue.take() as entry:
@@ -182,7 +181,7 @@ async def block(cluster, queue, *, others_claim):
 
 
 @pytest.mark.parametrize(("max_tries", "others_claim"), [(1, False), (1, True), (3, False)])
-@at_levels(EXPLAINED_LEVEL)
+@in_virtual_time
 async def test_job_that_blocks_its_event_loop_is_buried_with_that_reason(
     cluster, max_tries, others_claim, caplog
 ):

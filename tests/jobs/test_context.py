@@ -11,13 +11,13 @@ from flask import Flask, current_app
 
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 from tests.sync.helpers import until
 
 language = ContextVar("language")
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_async_job_keeps_its_own_copy_across_waits_and_cancellations(cluster):
     async def job(entry):
         seen.append(language.get())

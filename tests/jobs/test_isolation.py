@@ -17,7 +17,7 @@ from clusterconsensus.store.running.isolation import WAIT_SECONDS, WINDOW_SECOND
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.jobs.suspects import Workers, empty, is_blamed, lose, now, suspect
-from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
+from tests.store.virtual import hold, in_virtual_time, only_at_levels, started, stop
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
@@ -25,7 +25,7 @@ from tests.sync.helpers import until
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["run", "take", "jobs"])
 @pytest.mark.parametrize(("processes", "max_tries"), [(1, 2), (3, 2), (2, 5), (1, 12)])
-@at_levels(6)
+@in_virtual_time
 async def test_only_the_entry_that_kills_its_process_is_buried(
     cluster, form, processes, max_tries, caplog
 ):
@@ -41,7 +41,7 @@ async def test_only_the_entry_that_kills_its_process_is_buried(
 @pytest.mark.parametrize("form", ["run", pytest.param("poll", marks=pytest.mark.slow), "tick"])
 @pytest.mark.parametrize("max_tries", [2, pytest.param(8, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("entries", [("1!", "100"), ("100", "1!"), ("1!", "2!")])
-@at_levels(6)
+@in_virtual_time
 async def test_quick_culprit_is_found_beside_long_jobs_and_other_culprits(
     cluster, form, max_tries, entries
 ):
@@ -55,7 +55,7 @@ async def test_quick_culprit_is_found_beside_long_jobs_and_other_culprits(
 @pytest.mark.parametrize(
     "form", ["run", *(pytest.param(each, marks=pytest.mark.slow) for each in ("poll", "tick"))]
 )
-@at_levels(6)
+@in_virtual_time
 async def test_slow_culprit_is_buried_after_a_bounded_number_of_deaths(cluster, form):
     workers = Workers(cluster, form)
     letters = await workers.empty(a=["50!"], b=["3"] * 300)
@@ -63,7 +63,7 @@ async def test_slow_culprit_is_buried_after_a_bounded_number_of_deaths(cluster, 
     assert workers.runs[b"50!"] == workers.max_tries + 4
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_one_death_delays_nothing_and_costs_no_change(cluster):
     store = cluster.process()
     queue = store.queue("x", max_tries=2)
@@ -75,7 +75,7 @@ async def test_one_death_delays_nothing_and_costs_no_change(cluster):
         assert [type(each) for each in cluster.changes] == [Take] * 3
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_deaths_leave_all_tries_for_exceptions(cluster):
     queue, seen = await suspect(cluster, max_tries=2), []
     claim = queue.take()
@@ -92,7 +92,7 @@ async def test_deaths_leave_all_tries_for_exceptions(cluster):
 
 @pytest.mark.parametrize(("timeout", "waited"), [(None, WAIT_SECONDS), (1, 1), (0, 0)])
 @pytest.mark.parametrize("losses", [2, 3, 20])
-@at_levels(6)
+@in_virtual_time
 async def test_suspect_starts_beside_a_long_job_after_a_fixed_wait(
     cluster, losses, timeout, waited
 ):
@@ -107,7 +107,7 @@ async def test_suspect_starts_beside_a_long_job_after_a_fixed_wait(
     await stop(long)
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_consumer_that_cancels_its_waits_gets_the_suspect(cluster):
     queue, other = await suspect(cluster), cluster.processes[0].queue("long")
     await other.put("long")
@@ -122,7 +122,7 @@ async def test_consumer_that_cancels_its_waits_gets_the_suspect(cluster):
 @pytest.mark.slow
 @pytest.mark.parametrize("losses", [2, 3, 20])
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
-@at_levels(6)
+@in_virtual_time
 async def test_polling_work_waits_one_window_including_the_wait_of_the_suspect(
     cluster, kind, losses
 ):
@@ -143,7 +143,7 @@ async def test_polling_work_waits_one_window_including_the_wait_of_the_suspect(
 
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
 @pytest.mark.parametrize("seconds", [10, 1000])
-@at_levels(6)
+@in_virtual_time
 async def test_other_work_waits_for_a_suspect_only_until_its_window_ends(cluster, kind, seconds):
     queue, store = await suspect(cluster, ttl=5, max_tries=2), cluster.processes[0]
     alone, began = await started(hold(queue.take(), seconds)), now()
@@ -158,7 +158,7 @@ async def test_other_work_waits_for_a_suspect_only_until_its_window_ends(cluster
     await stop(alone)
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_suspect_waits_for_a_running_tick(cluster):
     queue = await suspect(cluster)
     await started(hold(cluster.processes[0].schedule("y", every=0.05).claim(), 10))
@@ -167,7 +167,7 @@ async def test_suspect_waits_for_a_running_tick(cluster):
     assert now() - began == pytest.approx(10, abs=0.5)
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_tick_whose_claim_had_begun_does_not_start_beside_a_suspect(cluster):
     queue, store = await suspect(cluster), cluster.processes[0]
     await started(hold(cluster.process().schedule("y", every=0.05).claim(), 5))
@@ -178,7 +178,7 @@ async def test_tick_whose_claim_had_begun_does_not_start_beside_a_suspect(cluste
     await runner
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_other_work_starts_only_after_the_suspect_is_acknowledged(cluster):
     queue, store = await suspect(cluster), cluster.processes[0]
     alone = await started(hold(queue.take(), 1))
@@ -188,7 +188,7 @@ async def test_other_work_starts_only_after_the_suspect_is_acknowledged(cluster)
     await alone
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_next_runner_names_the_tick_whose_process_died(cluster, caplog):
     dying, schedule = cluster.process(), cluster.process().schedule("y", every=0.05)
     await started(hold(dying.schedule("y", every=0.05).claim()))
@@ -204,7 +204,7 @@ async def test_next_runner_names_the_tick_whose_process_died(cluster, caplog):
     assert caplog.text.count("did not finish: it was interrupted, or its process died") == 1
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_process_with_a_suspect_leaves_other_entries_to_other_processes(cluster):
     queue = await suspect(cluster)
     tasks = [await started(hold(queue.take())) for _ in range(5)]
@@ -215,7 +215,7 @@ async def test_process_with_a_suspect_leaves_other_entries_to_other_processes(cl
     await stop(*tasks)
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_cancelled_wait_of_a_suspect_lets_other_work_start(cluster):
     queue, other = await suspect(cluster), cluster.processes[0].queue("y")
     for value in "01":
@@ -229,7 +229,7 @@ async def test_cancelled_wait_of_a_suspect_lets_other_work_start(cluster):
 
 
 @pytest.mark.parametrize("timeout", [0, 1])
-@at_levels(6)
+@in_virtual_time
 async def test_tick_takes_a_suspect_without_waiting_for_itself(cluster, timeout):
     async def job(entry):
         seen.append((entry.value, round(now() - began)))
@@ -242,7 +242,7 @@ async def test_tick_takes_a_suspect_without_waiting_for_itself(cluster, timeout)
     assert seen == [(b"suspect", 0), (b"behind", 0)]
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_suspect_is_not_blamed_for_a_suspect_that_it_takes(cluster):
     outer, store = await suspect(cluster, ttl=5), cluster.processes[0]
     inner = store.queue("y", ttl=5)
@@ -301,7 +301,7 @@ def test_thread_takes_a_suspect_without_waiting_for_its_own_tick(outer, monkeypa
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
 @pytest.mark.parametrize("seconds", [5, 1000])
 @pytest.mark.parametrize("timeout", [None, 0])
-@at_levels(6)
+@in_virtual_time
 async def test_other_work_gets_half_of_the_time_between_suspects(cluster, kind, seconds, timeout):
     async def other(work):
         starts.append(now())
@@ -353,7 +353,7 @@ async def suspects_in(cluster, name, count, value):
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout", [None, 0])
 @pytest.mark.parametrize(("exports", "mails"), [(3, 2), (1, 4)])
-@at_levels(6)
+@in_virtual_time
 async def test_entries_behind_suspects_do_not_wait_for_their_turns(
     cluster, timeout, exports, mails
 ):
@@ -384,7 +384,7 @@ async def test_entries_behind_suspects_do_not_wait_for_their_turns(
 
 
 @pytest.mark.parametrize("end", ["death", "close", "nothing"])
-@at_levels(6)
+@in_virtual_time
 async def test_suspect_that_waits_for_its_turn_returns_without_another_try(cluster, end):
     store, other = cluster.process(), cluster.process().queue("y")
     for name in (b"x", b"y"):
@@ -401,7 +401,7 @@ async def test_suspect_that_waits_for_its_turn_returns_without_another_try(clust
 
 
 @pytest.mark.slow
-@at_levels(6)
+@in_virtual_time
 async def test_many_suspects_cost_few_changes_each(cluster):
     store, count = cluster.process(), 40
     await suspects_in(cluster, b"x", count, "suspect")
@@ -410,7 +410,7 @@ async def test_many_suspects_cost_few_changes_each(cluster):
     assert len(cluster.changes) < 15 * count
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_rare_polls_are_not_refused_in_one_window_after_another(cluster):
     store = cluster.process()
     await suspects_in(cluster, b"x", 3, "suspect")
@@ -424,7 +424,7 @@ async def test_rare_polls_are_not_refused_in_one_window_after_another(cluster):
     await stop(*tasks)
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_suspect_that_loses_its_lease_stops_waiting(cluster):
     queue, store = await suspect(cluster, ttl=3), cluster.processes[0]
     await store.queue("y").put("other")
@@ -436,7 +436,7 @@ async def test_suspect_that_loses_its_lease_stops_waiting(cluster):
     assert now() - began == pytest.approx(10, abs=0.5)
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_culprit_is_buried_in_a_full_store(cluster):
     workers = Workers(cluster)
     await workers.store.queue("a").put("1!")
@@ -447,7 +447,7 @@ async def test_culprit_is_buried_in_a_full_store(cluster):
 
 @pytest.mark.parametrize("kind", [Claim, Take])
 @pytest.mark.parametrize("max_tries", [1, 3])
-@at_levels(5, 6)
+@in_virtual_time
 async def test_each_death_of_an_older_consumer_counts(cluster, kind, max_tries):
     queue = cluster.process().queue("x")
     await queue.put("poison")
@@ -458,20 +458,20 @@ async def test_each_death_of_an_older_consumer_counts(cluster, kind, max_tries):
     assert await queue.dead() == [b"poison"]
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_older_consumer_does_not_bury_a_suspect(cluster):
     await suspect(cluster)
     assert (await cluster.apply(Take(b"x", 2, 7, 5))).tries == 3
 
 
-@only_at_levels(4, 5, reason="later levels first run the entry alone")
-async def test_each_death_counts_while_the_cluster_has_an_older_member(cluster):
+@only_at_levels(5, reason="later levels first run the entry alone")
+async def test_each_death_counts_in_the_log_of_level_5(cluster):
     workers = Workers(cluster, max_tries=2)
     assert len(await workers.empty(a=["1!"])) == 1
     assert workers.runs == {b"1!": 2}
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_every_suspect_waits_until_all_running_jobs_have_ended(cluster):
     store = cluster.process()
     for _ in range(2):
@@ -487,7 +487,7 @@ async def test_every_suspect_waits_until_all_running_jobs_have_ended(cluster):
 
 
 @pytest.mark.parametrize(("losses", "stays_blamed"), [(2, False), (20, True)])
-@at_levels(6)
+@in_virtual_time
 async def test_window_outlasts_its_time_until_other_work_wants_to_start(
     cluster, losses, stays_blamed
 ):

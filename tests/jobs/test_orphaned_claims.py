@@ -16,7 +16,7 @@ from clusterconsensus.store import Entry
 from clusterconsensus.store.recipes.tick_claimer import UnfinishedTicks
 from clusterconsensus.store.running.loops import JobLoop
 from tests.jobs.imitated_system import imitate
-from tests.store.virtual import at_levels, started
+from tests.store.virtual import in_virtual_time, started
 
 
 async def sleep(work):
@@ -36,7 +36,7 @@ async def in_this_thread(function, *arguments):
     return function(*arguments)
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("blame", ["has_failed", "is_alone"])
 @pytest.mark.parametrize(
     ("id", "removes", "status"), [("id", True, "taken"), ("id", False, "dead"), ("", True, "dead")]
@@ -52,7 +52,7 @@ async def test_entry_is_left_to_a_task_that_ends(cluster, attempts, blame, id, r
         assert (report.token, report.tries) == (attempts[0].work.token, 1)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_claim_that_is_settled_again_is_logged_once(cluster, attempts, caplog):
     jobs, other = Jobs(cluster.process(), grace=0), cluster.process()
     await jobs.queue("q", max_tries=1)(sleep).put("")
@@ -65,7 +65,7 @@ async def test_claim_that_is_settled_again_is_logged_once(cluster, attempts, cap
             assert caplog.text.count(text) == 1, text
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_tick_of_a_dead_process_is_released_and_not_repeated(cluster, attempts, caplog):
     jobs = Jobs(cluster.process(), grace=0)
     jobs.schedule("s", every=1)(sleep)
@@ -79,7 +79,7 @@ async def test_tick_of_a_dead_process_is_released_and_not_repeated(cluster, atte
     assert "failed to settle" not in caplog.text
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_claim_that_was_lost_needs_no_change(cluster, caplog):
     store = cluster.process()
     for fields in ({}, {"has_failed": True}, {"is_alone": True}):
@@ -134,7 +134,7 @@ def test_only_a_lost_entry_fixes_the_end_of_its_process(job, caplog, is_entry, w
     assert found == (ended if is_entry and was_lost else (math.inf, None, False))
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_thread_that_outlasts_its_limit_keeps_the_process_busy(cluster, job, caplog):
     inner = AsyncMock(is_running=True, keeps_lease=False, time_limit=0.001, close=Mock())
     inner.perform.side_effect = TimeoutError
@@ -151,7 +151,7 @@ async def test_thread_that_outlasts_its_limit_keeps_the_process_busy(cluster, jo
     assert caplog.messages == ["the job is still running, so its process takes no other job"]
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("limit", [None, 5])
 async def test_job_that_fails_before_its_limit_leaves_its_process_usable(cluster, job, limit):
     inner = Mock(is_running=False, keeps_lease=True, time_limit=limit)

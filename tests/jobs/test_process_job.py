@@ -16,7 +16,7 @@ from clusterconsensus.store.running import loops
 from clusterconsensus.store.running.permit import Permit
 from tests.harness.waiting import until
 from tests.jobs.virtual_tasks import now
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ async def sleep(seconds: float):
     await asyncio.sleep(seconds)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_queues_take_turns_with_one_job_at_a_time_and_respect_delays(cluster, process):
     async def work(name: str):
         starts.append((name, round(now())))
@@ -69,7 +69,7 @@ async def test_queues_take_turns_with_one_job_at_a_time_and_respect_delays(clust
     assert not cluster.state.leases
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("runs_schedules", [False, True])
 async def test_process_runs_only_its_kind_and_number_of_jobs(cluster, process, runs_schedules):
     async def on_tick():
@@ -88,7 +88,7 @@ async def test_process_runs_only_its_kind_and_number_of_jobs(cluster, process, r
     process.permit.on_closed.assert_called_once()
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(
     ("options", "deadline"),
     [
@@ -108,7 +108,7 @@ async def test_parent_learns_a_jobs_deadline_and_its_end(cluster, process, optio
     assert (process.reports[-1], process.final_report, process.ends_at) == (None, None, math.inf)
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(("max_tries", "status"), [(1, "dead"), (2, "waiting")])
 async def test_stopped_job_keeps_its_entry_until_another_process_settles_it(
     cluster, process, max_tries, status
@@ -126,7 +126,7 @@ async def test_stopped_job_keeps_its_entry_until_another_process_settles_it(
     assert all("time limit" in each.error for each in await job.queue.dead_letters())
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(("stops", "descendants"), [(False, 1), (True, 1), (True, 0)])
 async def test_lost_entry_ends_only_a_process_with_descendants_that_must_stop(
     cluster, process, stops, descendants
@@ -142,7 +142,7 @@ async def test_lost_entry_ends_only_a_process_with_descendants_that_must_stop(
     assert process.reports[-1] == (ends_at if stops and descendants else None)
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(
     ("fields", "status", "errors"),
     [
@@ -164,7 +164,7 @@ async def test_orphaned_entry_is_settled_by_its_blame(cluster, process, fields, 
         assert [each.error.split(":")[0] for each in await job.queue.dead_letters()] == errors
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_suspended_jobs_finish_their_work_and_take_more_only_when_resumed(cluster):
     jobs = Jobs(cluster.process(), grace=1)
     job = jobs.queue("q")(sleep)
@@ -194,7 +194,7 @@ def test_limit_of_a_thread_is_announced_and_withdrawn_only_if_it_stops(stops, mo
     assert has_deadline == ([False, True, False, False] if stops else [False, False])
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_parent_learns_the_backoff_of_a_task_for_the_case_of_a_crash(cluster, process):
     jobs = jobs_of(cluster, process)
     await jobs.task(backoff=100)(sleep).enqueue(2)
@@ -203,7 +203,7 @@ async def test_parent_learns_the_backoff_of_a_task_for_the_case_of_a_crash(clust
         assert 50 <= orphaned_claims.report_of(process.running_job).failure.delay <= 100
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_process_returns_its_claim_slot_before_the_job_runs(cluster, process):
     jobs, calls = jobs_of(cluster, process), Mock()
     process.permit.take_claim_slot, process.permit.return_claim_slot = calls.take, calls.give_back
@@ -230,7 +230,7 @@ def test_thread_that_was_reported_as_hanging_is_still_stopped(monkeypatch):
     assert (str(error), type(error.__context__)) == ("late", JobStopped)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_parent_learns_that_a_stopped_job_must_end_before_its_lease(cluster, process):
     jobs = jobs_of(cluster, process)
     await jobs.queue("q", ttl=2, time_limit=1, stop_at_limit=True)(sleep).put(60)
@@ -244,7 +244,7 @@ def slow_handler(monkeypatch):
     monkeypatch.setattr(loops, "until_logged", lambda: asyncio.sleep(30))
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_slow_log_handler_delays_only_the_schedule_that_failed(
     cluster, process, slow_handler
 ):
@@ -266,7 +266,7 @@ async def test_slow_log_handler_delays_only_the_schedule_that_failed(
 
 
 @pytest.mark.essential
-@at_levels(9)
+@in_virtual_time
 async def test_time_limit_of_a_job_excludes_the_error_mail_of_another_queue(
     cluster, process, monkeypatch
 ):

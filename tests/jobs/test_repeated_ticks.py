@@ -8,7 +8,7 @@ import pytest
 from clusterconsensus.jobs.orphaned_claims import JobReport, settle
 from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.recipes.tick_claimer import unfinished
-from tests.store.virtual import EPOCH, at_levels, stop
+from tests.store.virtual import EPOCH, in_virtual_time, stop
 
 
 async def abandoned(cluster, outcome="", **verdict):
@@ -36,14 +36,14 @@ async def successor(cluster, claim, seconds, **options):
     return runs
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_tick_is_repeated_once_without_waiting_for_its_old_lease(cluster):
     claim = await abandoned(cluster)
     assert await successor(cluster, claim, 70) == [(60, 60), (120, 120)]
     assert not claim.tick.is_pending
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_repeated_tick_waits_for_the_job_of_a_later_one(cluster):
     claim = await abandoned(cluster)
     async with cluster.process().schedule("x", every=60).claim():
@@ -53,7 +53,7 @@ async def test_repeated_tick_waits_for_the_job_of_a_later_one(cluster):
 
 
 @pytest.mark.parametrize("reason", ["ended", "guilty", "suspected again", "late"])
-@at_levels(4)
+@in_virtual_time
 async def test_tick_is_not_repeated(cluster, reason):
     claim = await abandoned(cluster, "done" * (reason == "ended"), has_failed=reason == "guilty")
     claim.is_suspect = claim.tick.is_repeat = reason == "suspected again"
@@ -64,7 +64,7 @@ async def test_tick_is_not_repeated(cluster, reason):
 
 
 @pytest.mark.parametrize("is_suspect", [False, True])
-@at_levels(4)
+@in_virtual_time
 async def test_suspected_or_repeated_tick_is_repeated_unless_it_is_both(cluster, is_suspect):
     claim = await abandoned(cluster, is_suspect=is_suspect)
     claim.tick.is_repeat = not is_suspect

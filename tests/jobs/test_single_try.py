@@ -4,10 +4,11 @@ import asyncio
 
 import pytest
 
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Take
 from clusterconsensus.store.model.operations import RevokeLease
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 LOST = "the consumer died or lost its lease"
 
@@ -22,7 +23,7 @@ async def filled(cluster, *values):
 
 
 @pytest.mark.parametrize("successor", ["new", "0.6.0"])
-@at_levels(5, 6, 7)
+@in_virtual_time
 async def test_death_makes_a_dead_letter(cluster, successor):
     queue, dying = await filled(cluster, "pay"), cluster.process()
     block = await started(hold(dying.queue("x", ttl=5, max_tries=1).take()))
@@ -40,7 +41,7 @@ async def test_death_makes_a_dead_letter(cluster, successor):
     await stop(block)
 
 
-@at_levels(6, 7)
+@in_virtual_time
 async def test_entry_of_a_dead_0_6_0_consumer_is_not_run_again(cluster):
     queue = await filled(cluster, "pay", "next")
     await cluster.apply(TAKE_OF_0_6_0)
@@ -50,15 +51,17 @@ async def test_entry_of_a_dead_0_6_0_consumer_is_not_run_again(cluster):
     assert [(each.value, each.error) for each in await queue.dead_letters()] == [(b"pay", LOST)]
 
 
-@at_levels(6, 7)
-async def test_claims_of_0_6_0_repeat_an_entry_only_in_the_log_of_level_6(cluster):
+@pytest.mark.parametrize("level", [6, FEATURE_LEVEL])
+@in_virtual_time
+async def test_claims_of_0_6_0_repeat_an_entry_only_in_the_log_of_level_6(cluster, level):
+    cluster.level = level
     await filled(cluster, "pay")
     await cluster.apply(TAKE_OF_0_6_0)
     await cluster.apply(RevokeLease(7))
     assert (await cluster.apply(TAKE_OF_0_6_0)).tries == (2 if cluster.level == 6 else 0)
 
 
-@at_levels(5, 6, 7)
+@in_virtual_time
 async def test_death_after_an_acknowledgement_does_not_bury_the_next_entry(cluster):
     async def job(entry):
         dying.response_seconds = 100  # the acknowledgement is applied, but never answered
@@ -71,7 +74,7 @@ async def test_death_after_an_acknowledgement_does_not_bury_the_next_entry(clust
     await stop(loop)
 
 
-@at_levels(6, 7)
+@in_virtual_time
 async def test_entry_that_was_given_back_for_a_suspect_keeps_its_try(cluster):
     queue, other = await filled(cluster, "pay"), cluster.processes[0].queue("y")
     await other.put("suspect")

@@ -12,7 +12,7 @@ from clusterconsensus.sync import log_relay
 from clusterconsensus.sync.log_relay import RELAY
 from clusterconsensus.testing import BlockingTemporaryStore
 from clusterconsensus.util import loggers
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
@@ -76,7 +76,7 @@ def test_main_thread_prints_its_records_once_the_exit_is_late(monkeypatch, capfd
 
 
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
-@at_levels(9)
+@in_virtual_time
 async def test_failure_is_logged_if_a_stop_interrupts_its_report(cluster, caplog, kind):
     async def job(work):
         asyncio.get_running_loop().call_later(1e-6, store.internals.drain.stop)
@@ -89,7 +89,7 @@ async def test_failure_is_logged_if_a_stop_interrupts_its_report(cluster, caplog
     assert caplog.text.count("ValueError: boom") == 1
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_failure_of_a_task_is_logged_if_a_stop_interrupts_saving_it(
     cluster, caplog, monkeypatch
 ):

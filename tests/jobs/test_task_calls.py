@@ -23,7 +23,7 @@ from tests.harness.ports import Ports
 from tests.jobs.processes import Site
 from tests.store.client.rig import simulate
 from tests.store.contract import cancel_at, run
-from tests.store.virtual import at_levels, started
+from tests.store.virtual import in_virtual_time, started
 from tests.support.patience import PATIENCE, until
 from tests.sync import helpers
 
@@ -207,7 +207,7 @@ async def test_cancelled_cancel_of_a_running_task_can_be_repeated(jobs, task, po
     return was_cancelled
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize("milliseconds", range(8))
 async def test_stop_during_a_write_of_progress_leaves_none_to_the_next_try(cluster, milliseconds):
     (jobs, _), reported = app(cluster.process()), asyncio.Event()
@@ -235,7 +235,7 @@ async def test_stop_during_a_write_of_progress_leaves_none_to_the_next_try(clust
 
 
 @pytest.mark.slow
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("count", [100, 1000])
 async def test_many_waits_make_few_reads_each_and_few_at_once(cluster, count):
     async def counted(*args, **options):
@@ -257,7 +257,7 @@ async def test_many_waits_make_few_reads_each_and_few_at_once(cluster, count):
     assert len(cluster.state.watches) == 0
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_many_waits_outlast_an_outage_and_keep_their_timeouts(cluster):
     (worker, _), (jobs, task) = app(cluster.process()), app(cluster.process())
     result, jobs.store.is_partitioned = await task.enqueue(7), True
@@ -272,7 +272,7 @@ async def test_many_waits_outlast_an_outage_and_keep_their_timeouts(cluster):
 # -- lost data
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize("prefix", ["jobs-tasks/results/", "jobs-tasks/", ""])
 async def test_wait_ends_when_its_record_is_deleted(cluster, prefix):
     jobs, task = app(cluster.process())
@@ -284,7 +284,7 @@ async def test_wait_ends_when_its_record_is_deleted(cluster, prefix):
     assert (await result.cancel(), await jobs.get_result(result.id)) == (False, None)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_wait_that_missed_the_end_and_the_expiry_raises(cluster):
     def interrupted(question):
         raise ReadFailedError("partitioned")
@@ -476,7 +476,7 @@ def test_forked_child_can_use_the_tasks_of_a_client_but_not_of_a_member(tmp_path
 # -- a rolling deploy
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize(
     ("extra", "seen"), [("ignore", {"id": 1}), ("forbid", {"id": 1, "rush": 2})]
 )

@@ -25,7 +25,7 @@ from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.harness.waiting import until
 from tests.jobs.virtual_tasks import app, end_of, fail, work
-from tests.store.virtual import at_levels, only_at_levels
+from tests.store.virtual import in_virtual_time
 from tests.support.patience import PATIENCE
 
 
@@ -49,7 +49,7 @@ def test_crash_ends_a_task_only_in_its_last_try_or_delivery(max_tries, deliverie
         assert "killed" in result.error
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("suppresses", [False, True])
 async def test_own_timeout_and_a_suppressed_time_limit_keep_their_reasons(cluster, suppresses):
     async def slow():
@@ -64,7 +64,7 @@ async def test_own_timeout_and_a_suppressed_time_limit_keep_their_reasons(cluste
     assert ("time limit of 1 s" if suppresses else "its own") in result.error
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_task_that_was_cancelled_before_its_worker_stopped_does_not_run_again(cluster):
     async def slow():
         starts.append(None)
@@ -79,7 +79,7 @@ async def test_task_that_was_cancelled_before_its_worker_stopped_does_not_run_ag
     assert (await end_of(result), len(starts), await task.queue.size()) == ("cancelled", 1, 0)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_interrupted_task_keeps_its_only_try_and_is_postponed_briefly(cluster):
     async def slow():
         await asyncio.sleep(2)
@@ -94,7 +94,7 @@ async def test_interrupted_task_keeps_its_only_try_and_is_postponed_briefly(clus
     assert result.status == "succeeded"
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_task_without_a_record_is_skipped_with_a_warning(cluster, caplog):
     jobs, task = app(cluster)
     await task.enqueue()
@@ -103,7 +103,7 @@ async def test_task_without_a_record_is_skipped_with_a_warning(cluster, caplog):
     assert ("is skipped" in caplog.text, await task.queue.size()) == (True, 0)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_success_keeps_neither_arguments_nor_errors_nor_workers(cluster):
     async def flaky(*args, **kwargs):
         if current_task().tries == 1:
@@ -119,20 +119,7 @@ async def test_success_keeps_neither_arguments_nor_errors_nor_workers(cluster):
     }
 
 
-@only_at_levels(6, reason="later members add a unique task and finish a task with one operation")
-async def test_older_members_run_a_unique_task_once_by_its_priority(cluster):
-    async def note(value):
-        values.append(value)
-
-    (jobs, task), values = app(cluster, note), []
-    await task.enqueue("later")
-    unique = task.using(unique="key", priority=1)
-    first, second = await asyncio.gather(unique.enqueue("first"), unique.enqueue("first"))
-    await work(jobs)
-    assert (values, first.id, await end_of(first)) == (["first", "later"], second.id, "succeeded")
-
-
-@at_levels(9)
+@in_virtual_time
 async def test_task_with_a_wrong_name_or_after_the_start_is_refused(cluster):
     jobs, _ = app(cluster)
     for name in (7, "", "\n", "x" * 201):
@@ -164,7 +151,7 @@ def test_delegated_tick_gets_the_outcome_of_its_task_in_either_order():
             assert parse_record(store.entry(SCHEDULES + b"s")).outcome == expected
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_argument_that_is_annotated_as_an_iterable_keeps_the_type_of_its_items(cluster):
     async def years(days: Iterable[date]):
         return [day.year for day in days]
@@ -174,7 +161,7 @@ async def test_argument_that_is_annotated_as_an_iterable_keeps_the_type_of_its_i
         assert await (await task.enqueue([date(2030, 1, 2)])).wait() == [2030]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_listing_running_tasks_does_not_read_the_waiting_ones(cluster):
     (jobs, task), reads = app(cluster), []
     for count in (1, 40):
@@ -185,7 +172,7 @@ async def test_listing_running_tasks_does_not_read_the_waiting_ones(cluster):
     assert reads[0] == reads[1]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_task_with_the_longest_names_ends_in_a_full_store(cluster):
     jobs = Jobs(cluster.process())
     result = await jobs.task(name="😀" * 200, queue="😀" * 200)(fail).enqueue()
@@ -208,7 +195,7 @@ def test_thread_beyond_its_grace_gets_its_try_back_without_an_error(caplog):
     assert [each.message for each in caplog.records if each.levelname == "ERROR"] == []
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_async_task_whose_context_suppresses_its_error_succeeds_without_a_value(cluster):
     async def broken():
         raise KeyError

@@ -12,7 +12,7 @@ from clusterconsensus.errors import SettingsError
 from clusterconsensus.jobs import Jobs, current_task
 from clusterconsensus.store.model.operations import Delete, Put
 from tests.jobs.virtual_tasks import app, bury, fail, work
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 from tests.support.searches import how_many
 from tests.sync.helpers import served, until
 
@@ -32,7 +32,7 @@ async def hold():
     await asyncio.sleep(1000)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_each_task_is_listed_under_its_status_without_a_write(cluster):
     (jobs, task), reader = app(cluster), Jobs(cluster.process())
     reader.store.change = None
@@ -53,7 +53,7 @@ async def test_each_task_is_listed_under_its_status_without_a_write(cluster):
         assert (await listed(reader))[:2] == [ids([running, delayed, ready]), []]
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize("limit", [1, 17, 1000])
 async def test_pages_follow_queue_and_priority_although_their_tasks_leave(cluster, limit):
     expected, seen, after = [], [], None
@@ -71,7 +71,7 @@ async def test_pages_follow_queue_and_priority_although_their_tasks_leave(cluste
 
 
 @pytest.mark.slow
-@at_levels(9)
+@in_virtual_time
 async def test_running_tasks_are_found_between_entries_in_a_backoff(cluster):
     (jobs, task), expected = app(cluster, hold, concurrency=40), []
     for _ in range(2):
@@ -86,7 +86,7 @@ async def test_running_tasks_are_found_between_entries_in_a_backoff(cluster):
 
 
 @pytest.mark.slow
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("delay", [0, 1000])
 async def test_page_needs_the_same_reads_with_any_backlog(cluster, delay):
     (jobs, task), reader, reads = app(cluster), Jobs(cluster.process()), []
@@ -109,7 +109,7 @@ async def test_page_needs_the_same_reads_with_any_backlog(cluster, delay):
     assert reads[0] == reads[1]
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_task_that_an_old_client_has_requeued_is_waiting_until_it_expires(cluster):
     jobs, task = app(cluster, fail)
     result = await task.enqueue()
@@ -123,7 +123,7 @@ async def test_task_that_an_old_client_has_requeued_is_waiting_until_it_expires(
     assert await listed(jobs) == [[], [], []]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_invalid_listing_is_refused_with_the_reason(cluster):
     jobs, task = app(cluster)
     result = await task.enqueue()
@@ -174,7 +174,7 @@ def test_command_lists_tasks_without_arguments_and_cancels_them_by_id(tmp_path, 
         assert (jobs.get_result(id).status, task.queue.size()) == ("cancelled", 1)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_listing_follows_the_record_and_the_claim_of_a_task_without_progress(cluster):
     async def quiet():
         await asyncio.sleep(1000)
@@ -193,7 +193,7 @@ async def test_listing_follows_the_record_and_the_claim_of_a_task_without_progre
     assert await listed(jobs) == [[], [], []]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_queue_option_selects_each_named_queue_or_reports_it_as_omitted(cluster):
     store = cluster.process()
     a, b, comma = b"django-tasks:default:a", b"jobs-tasks:b", b"jobs-tasks:c%2Cd"

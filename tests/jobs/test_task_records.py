@@ -12,7 +12,7 @@ from clusterconsensus.jobs import Jobs, RetryLater, current_task
 from clusterconsensus.store import WaitTimeoutError, task_record
 from clusterconsensus.store.model.operations import SetQuota
 from tests.jobs.virtual_tasks import app, bury, end_of, fail, keys, work
-from tests.store.virtual import at_levels, stop
+from tests.store.virtual import in_virtual_time, stop
 
 RECORDS = "clusterconsensus.jobs.tasks.records"
 
@@ -22,7 +22,7 @@ def short_week(monkeypatch):
     monkeypatch.setattr(f"{RECORDS}.KEPT_SECONDS", 20)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_result_shows_times_tries_queue_and_arguments(cluster):
     async def export(day: date, format="csv", pages=1):
         await asyncio.sleep(1)
@@ -46,7 +46,7 @@ async def test_result_shows_times_tries_queue_and_arguments(cluster):
     assert (result.tries, result.args, result.kwargs) == (2, None, None)
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize(("end", "tries"), [("failure", 2), ("cancel", 1), ("clear", 1)])
 async def test_ended_task_counts_only_the_tries_that_ran(cluster, end, tries):
     async def flaky():
@@ -63,7 +63,7 @@ async def test_ended_task_counts_only_the_tries_that_ran(cluster, end, tries):
     assert (result.tries, result.args) == (tries, () if end == "failure" else None)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_each_finished_task_is_logged_once_without_values(cluster, caplog):
     async def flaky(value):
         if current_task().tries == 1:
@@ -80,7 +80,7 @@ async def test_each_finished_task_is_logged_once_without_values(cluster, caplog)
     assert all(float(seconds.removesuffix(" s")) >= 0 for _, seconds in lines)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_id_works_in_each_form_of_a_uuid(cluster):
     jobs, task = app(cluster, fail)
     column = uuid.UUID((await task.enqueue()).id)
@@ -95,7 +95,7 @@ async def test_id_works_in_each_form_of_a_uuid(cluster):
 # -- clearing, discarding and requeuing
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_clearing_frees_the_arguments_in_a_full_store(cluster):
     jobs, task = app(cluster)
     results = await task.using(delay=1000).enqueue_many([("x" * 20_000,)] * 5)
@@ -107,7 +107,7 @@ async def test_clearing_frees_the_arguments_in_a_full_store(cluster):
     assert (await end_of(results[0]), results[0].args) == ("failed", None)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_clear_and_discard_work_while_the_history_refuses_puts(cluster, monkeypatch):
     jobs, task = app(cluster, fail)
     await task.enqueue()
@@ -121,7 +121,7 @@ async def test_clear_and_discard_work_while_the_history_refuses_puts(cluster, mo
     assert (await end_of(cleared), cleared.args) == ("failed", None)
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize("end", ["cancelled", "failed"])
 async def test_task_that_is_requeued_in_a_full_store_can_be_cancelled_or_cleared(cluster, end):
     jobs, task = app(cluster, fail)
@@ -134,7 +134,7 @@ async def test_task_that_is_requeued_in_a_full_store_can_be_cancelled_or_cleared
         assert await end_of(result) == end
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_clearing_keeps_the_arguments_of_a_task_that_a_worker_holds(cluster):
     jobs, task = app(cluster)
     held, _ = await task.enqueue_many([(1,), (2,)])
@@ -145,7 +145,7 @@ async def test_clearing_keeps_the_arguments_of_a_task_that_a_worker_holds(cluste
         assert await held.wait() == 1
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_discarding_frees_the_allowance_and_the_arguments(cluster, monkeypatch, short_week):
     monkeypatch.setattr(f"{RECORDS}.MAX_KEPT", 1)
     jobs, task = app(cluster, fail, result_ttl=0)
@@ -160,7 +160,7 @@ async def test_discarding_frees_the_allowance_and_the_arguments(cluster, monkeyp
     assert await keys(jobs) == []
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize("end", ["succeeded", "cancelled", "failed"])
 async def test_requeued_task_and_its_key_expire_only_after_its_next_end(cluster, short_week, end):
     broken, task = app(cluster, fail, result_ttl=5)
@@ -180,7 +180,7 @@ async def test_requeued_task_and_its_key_expire_only_after_its_next_end(cluster,
 
 
 @pytest.mark.slow
-@at_levels(7)
+@in_virtual_time
 async def test_requeue_that_races_a_reader_leaves_no_expiry(cluster):
     jobs, task = app(cluster)
 
@@ -197,7 +197,7 @@ async def test_requeue_that_races_a_reader_leaves_no_expiry(cluster):
             assert await result.wait() == step
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_cancelled_and_concurrent_requeues_move_each_task_once(cluster):
     jobs, task = app(cluster, fail)
     for number in range(4):
@@ -212,7 +212,7 @@ async def test_cancelled_and_concurrent_requeues_move_each_task_once(cluster):
     assert await keys(jobs) == ["results"] * 4 + ["unfinished"] * 4 + ["unique"]
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize("record", [None, b"\xff", b"1"])
 async def test_dead_letter_without_a_valid_record_is_discarded_once(cluster, record):
     jobs, task = app(cluster)
@@ -222,7 +222,7 @@ async def test_dead_letter_without_a_valid_record_is_discarded_once(cluster, rec
     assert sum(await asyncio.gather(task.queue.discard(), task.queue.discard())) == 1
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_discarding_the_letter_of_a_rerun_task_does_not_write_its_record(cluster):
     jobs, task = app(cluster, fail)
     result, records = await task.enqueue(), task.internals.execution().records
@@ -233,7 +233,7 @@ async def test_discarding_the_letter_of_a_rerun_task_does_not_write_its_record(c
     assert await records.load(result.id) == before
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_sweep_in_a_full_store_continues_after_a_failure_that_does_not_fit(
     cluster, monkeypatch
 ):
@@ -254,7 +254,7 @@ async def test_sweep_in_a_full_store_continues_after_a_failure_that_does_not_fit
 # -- unique keys
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_unique_key_counts_within_each_queue(cluster):
     async def enqueue_in_each():
         results = await asyncio.gather(*(each.enqueue() for each in tasks * 3))
@@ -274,7 +274,7 @@ async def test_unique_key_counts_within_each_queue(cluster):
     assert set(await keys(jobs)) == {"results"}
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_running_task_holds_its_key_after_a_cancel_until_it_ends(cluster):
     async def slow():
         await asyncio.sleep(2)
@@ -295,7 +295,7 @@ def warnings_in(caplog):
     return [each for each in caplog.messages if "is waiting for task" in each]
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize(("delay", "timeout"), [(0, None), (3, None), (0, 4)])
 async def test_wait_for_ready_subtasks_warns_after_10_s_and_then_each_minute(
     cluster, caplog, delay, timeout
@@ -322,7 +322,7 @@ async def test_wait_for_ready_subtasks_warns_after_10_s_and_then_each_minute(
     assert len(warnings_in(caplog)) == 2
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_wait_for_a_delayed_or_running_subtask_or_outside_a_task_is_silent(cluster, caplog):
     async def slow():
         await asyncio.sleep(12)

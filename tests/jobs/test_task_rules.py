@@ -6,16 +6,16 @@ import itertools
 import pytest
 
 from clusterconsensus.jobs import Jobs, PermanentError, RetryLater, TaskFailedError, current_task
-from clusterconsensus.store import UnsupportedOperationError, WaitTimeoutError
+from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.store.model.operations import SetQuota
 from tests.jobs.virtual_tasks import app, end_of, fail, keys, now
 from tests.store.client.rig import simulate
-from tests.store.virtual import at_levels, inspector, only_at_levels, started, stop
+from tests.store.virtual import in_virtual_time, inspector, started, stop
 
 DAY = 86400
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_lone_task_takes_four_changes_and_its_enqueue_one(cluster):
     jobs, task = app(cluster)
     async with jobs:
@@ -29,7 +29,7 @@ async def test_lone_task_takes_four_changes_and_its_enqueue_one(cluster):
     assert await keys(jobs) == ["results"] * 2
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_tasks_of_one_queue_have_their_own_tries_and_backoff(cluster):
     async def fail(name):
         times[name].append(now())
@@ -50,7 +50,7 @@ async def test_tasks_of_one_queue_have_their_own_tries_and_backoff(cluster):
 
 
 @pytest.mark.slow
-@at_levels(6)
+@in_virtual_time
 async def test_retry_later_uses_no_try_and_no_room(cluster, caplog):
     async def limited():
         times.append(now())
@@ -68,7 +68,7 @@ async def test_retry_later_uses_no_try_and_no_room(cluster, caplog):
 
 
 @pytest.mark.slow
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize("lack", ["task", "parameter", "type"])
 async def test_worker_that_cannot_run_a_task_leaves_it_to_a_newer_one(cluster, lack):
     async def without(): ...
@@ -89,7 +89,7 @@ async def test_worker_that_cannot_run_a_task_leaves_it_to_a_newer_one(cluster, l
         assert (await result.wait(), result.error) == ("text", None)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_task_that_no_worker_has_becomes_a_dead_letter_and_can_be_requeued(
     cluster, monkeypatch
 ):
@@ -112,14 +112,14 @@ async def test_task_that_no_worker_has_becomes_a_dead_letter_and_can_be_requeued
 
 
 @pytest.mark.slow
-@at_levels(8)
+@in_virtual_time
 async def test_many_callers_of_a_unique_task_get_one(cluster):
     tasks = [app(cluster)[1].using(unique="key") for _ in range(4)]
     results = await asyncio.gather(*(tasks[number % 4].enqueue(number) for number in range(1000)))
     assert (len({each.id for each in results}), await tasks[0].queue.size()) == (1, 1)
 
 
-@at_levels(8)
+@in_virtual_time
 async def test_callers_that_follow_a_failed_unique_task_get_one_new_task(cluster):
     jobs, task = app(cluster, fail)
     unique = task.using(unique="key")
@@ -131,7 +131,7 @@ async def test_callers_that_follow_a_failed_unique_task_get_one_new_task(cluster
     assert (len(ids), failed.id in ids, await task.queue.size()) == (1, False, 1)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_unique_key_belongs_to_one_name(cluster):
     jobs, task = app(cluster)
     other = jobs.task(name="t/a")(lambda: None)
@@ -144,7 +144,7 @@ async def test_unique_key_belongs_to_one_name(cluster):
     assert len({(await each.enqueue()).id for each in calls * 2}) == 4
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize("end", ["success", "failure", "cancel", "clear"])
 async def test_unique_key_is_free_after_each_end_and_leaves_nothing(cluster, monkeypatch, end):
     async def work():
@@ -172,7 +172,7 @@ async def test_unique_key_is_free_after_each_end_and_leaves_nothing(cluster, mon
     assert (len(ids), await keys(jobs), await task.queue.dead()) == (2, [], [])
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_requeued_task_holds_its_key_again_unless_another_has_taken_it(cluster):
     async def work():
         await asyncio.sleep(1)
@@ -195,13 +195,7 @@ async def test_requeued_task_holds_its_key_again_unless_another_has_taken_it(clu
         assert await end_of(first) == "succeeded" != second.id != first.id
 
 
-@only_at_levels(8, reason="later members can add a delayed entry on a condition")
-async def test_unique_with_a_delay_is_refused_by_older_members(cluster):
-    with pytest.raises(UnsupportedOperationError, match="upgrade all members"):
-        await app(cluster)[1].using(unique="key", delay=1).enqueue()
-
-
-@at_levels(9)
+@in_virtual_time
 async def test_delay_and_priority_order_tasks_and_a_unique_one_shows_its_age(cluster):
     async def note(name):
         order.append(name)
@@ -222,7 +216,7 @@ async def test_delay_and_priority_order_tasks_and_a_unique_one_shows_its_age(clu
 # -- cancel
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize("error", [OSError(), RetryLater(50)])
 @pytest.mark.parametrize(("after", "is_waiting"), [(0.5, False), (2, True)])
 async def test_cancelled_task_is_not_retried(cluster, error, after, is_waiting):
@@ -241,7 +235,7 @@ async def test_cancelled_task_is_not_retried(cluster, error, after, is_waiting):
     assert (runs, await keys(jobs), await task.queue.dead()) == ([1], ["results"], [])
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_task_that_ignores_a_request_to_cancel_succeeds_with_its_progress(cluster):
     async def work():
         await asyncio.sleep(1)
@@ -264,7 +258,7 @@ async def test_task_that_ignores_a_request_to_cancel_succeeds_with_its_progress(
 
 
 @pytest.mark.slow
-@at_levels(7)
+@in_virtual_time
 async def test_cancel_that_races_a_start_reports_whether_the_task_runs(cluster):
     async def note(step):
         runs.add(step)
@@ -283,7 +277,7 @@ async def test_cancel_that_races_a_start_reports_whether_the_task_runs(cluster):
 # -- progress and waiting
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_many_reports_make_few_writes_and_survive_an_outage(cluster):
     async def work():
         for step in range(2000):
@@ -304,7 +298,7 @@ async def test_many_reports_make_few_writes_and_survive_an_outage(cluster):
     assert len(cluster.changes) < 25
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_wait_makes_no_requests_and_outlasts_an_outage_and_a_compaction(cluster):
     (worker, _), (jobs, task) = app(cluster), app(cluster)
     result = await task.enqueue(1)
@@ -341,7 +335,7 @@ def test_wait_of_a_client_outlasts_the_death_of_its_member():
     simulate(main)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_wait_ends_when_the_entry_is_removed_and_a_cancelled_wait_changes_nothing(cluster):
     _, task = app(cluster)
     result = await task.enqueue()
@@ -352,7 +346,7 @@ async def test_wait_ends_when_the_entry_is_removed_and_a_cancelled_wait_changes_
         await waiting
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize(("max_tries", "runs"), [(1, 1), (2, 3), (5, 5), (50, 5)])
 async def test_task_that_kills_its_workers_fails(cluster, max_tries, runs):
     async def crash():
@@ -371,7 +365,7 @@ async def test_task_that_kills_its_workers_fails(cluster, max_tries, runs):
     assert len(crashes) == runs
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_postponement_does_not_give_a_lost_task_a_second_try(cluster):
     async def crash():
         dying.store.is_partitioned = True
@@ -388,7 +382,7 @@ async def test_postponement_does_not_give_a_lost_task_a_second_try(cluster):
         assert await end_of(result) == "failed"
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_stop_interrupts_a_task_without_using_its_only_try(cluster):
     jobs, task = app(cluster, lambda: None, max_tries=1)
 
@@ -407,7 +401,7 @@ async def test_stop_interrupts_a_task_without_using_its_only_try(cluster):
 # -- bounds
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_result_expires_after_its_ttl_or_is_not_kept(cluster):
     async def unstorable():
         return object()
@@ -427,7 +421,7 @@ async def test_result_expires_after_its_ttl_or_is_not_kept(cluster):
 
 
 @pytest.mark.slow
-@at_levels(7)
+@in_virtual_time
 async def test_full_store_finishes_and_cancels_its_tasks(cluster):
     async def work(kind):
         current_task().report("x" * 4000)
@@ -446,7 +440,7 @@ async def test_full_store_finishes_and_cancels_its_tasks(cluster):
     assert ("the store is full" in results[1].error, results[2].error[:10]) == (True, "OSError: 😀")
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_enqueue_many_keeps_the_order_in_few_changes(cluster):
     jobs, task = app(cluster)
     results = await task.enqueue_many((number,) for number in range(500))
@@ -456,7 +450,7 @@ async def test_enqueue_many_keeps_the_order_in_few_changes(cluster):
 
 
 @pytest.mark.slow
-@at_levels(7)
+@in_virtual_time
 async def test_reader_that_races_the_end_of_a_task_writes_nothing(cluster):
     (worker, _), (jobs, task) = app(cluster), app(cluster)
     results = [await task.enqueue(number) for number in range(20)]

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from clusterconsensus.jobs import Jobs, current_task
 from clusterconsensus.store import WaitTimeoutError
 from tests.jobs.virtual_tasks import app, end_of, now, work
-from tests.store.virtual import at_levels, lagging
+from tests.store.virtual import in_virtual_time, lagging
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_lone_task_of_several_consumers_takes_four_changes_and_its_wait_no_read(cluster):
     (worker, _), (jobs, task) = app(cluster, concurrency=4), app(cluster)
     jobs.store.ask_all = None
@@ -25,7 +25,7 @@ async def test_lone_task_of_several_consumers_takes_four_changes_and_its_wait_no
         assert (await worker.store.range(".consumers/")).count == 1
 
 
-@at_levels(7)
+@in_virtual_time
 @pytest.mark.parametrize("delays", [(2, 0), (0, 2)])
 async def test_delayed_task_is_on_time_beside_a_lone_task(cluster, delays):
     jobs, task = app(cluster, concurrency=4)
@@ -39,7 +39,7 @@ async def test_delayed_task_is_on_time_beside_a_lone_task(cluster, delays):
     assert now() - due < 0.1
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_workers_with_several_consumers_take_lone_tasks_in_turn(cluster):
     def worker(name):
         async def identify():
@@ -55,7 +55,7 @@ async def test_workers_with_several_consumers_take_lone_tasks_in_turn(cluster):
     assert names in ("ab" * 5, "ba" * 5)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_stale_copy_of_a_new_record_does_not_start_a_cancelled_task(cluster):
     async def note():
         runs.append(1)
@@ -73,7 +73,7 @@ async def test_stale_copy_of_a_new_record_does_not_start_a_cancelled_task(cluste
     assert (runs, await end_of(result), await task.queue.size()) == ([], "cancelled", 0)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_short_wait_sees_an_end_that_its_watch_has_not_delivered(cluster):
     (worker, _), (jobs, task) = app(cluster), app(cluster)
     jobs.store = lagging(cluster, 5)
@@ -82,7 +82,7 @@ async def test_short_wait_sees_an_end_that_its_watch_has_not_delivered(cluster):
     assert await result.wait(0) == 1
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_waits_that_time_out_update_status_and_progress(cluster):
     async def slow():
         current_task().report(1)
@@ -97,7 +97,7 @@ async def test_waits_that_time_out_update_status_and_progress(cluster):
     assert result.progress == 1
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_small_result_takes_less_than_a_kilobyte_of_the_quota(cluster):
     jobs, task = app(cluster)
     await work(jobs)
@@ -107,7 +107,7 @@ async def test_small_result_takes_less_than_a_kilobyte_of_the_quota(cluster):
     assert cluster.state.size_bytes - before < 10 * 960
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_advancing_a_test_clock_wakes_the_consumer_after_a_lone_entry(cluster):
     async def note(value: int):
         seen.append(value)

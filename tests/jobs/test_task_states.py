@@ -29,7 +29,7 @@ from clusterconsensus.store.recipes import consumer
 from clusterconsensus.store.task_record import Record
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.jobs.virtual_tasks import app, bury, end_of, fail, keys, now, work
-from tests.store.virtual import at_levels, started
+from tests.store.virtual import in_virtual_time, started
 from tests.support.error_table import example
 
 TIME = datetime(2030, 1, 1, tzinfo=UTC)
@@ -102,7 +102,7 @@ def test_value_can_have_exactly_the_limit():
         checked_json("the value", "abcd", 5)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_endings_keep_only_what_a_result_shows(cluster):
     steps, later = app(cluster)[1].internals.execution(), TIME + timedelta(seconds=5)
     steps.now = lambda: later
@@ -124,7 +124,7 @@ async def test_endings_keep_only_what_a_result_shows(cluster):
         assert (registered.BRIEF_BYTES // 2 < size <= registered.BRIEF_BYTES) == is_brief
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(
     ("status", "retries", "kept"), [("READY", 0, 0), ("READY", 1, 0), ("RUNNING", 1, 1)]
 )
@@ -134,7 +134,7 @@ async def test_ending_counts_only_the_retries_that_have_started(cluster, status,
     assert steps.cancelled(record).retries == steps.failed(record, OSError()).retries == kept
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(
     ("status", "misses", "tries"), [("RUNNING", 0, 1), ("RUNNING", 1, 2), ("READY", 1, 1)]
 )
@@ -143,7 +143,7 @@ async def test_lost_try_counts_once_also_after_a_postponement(cluster, status, m
     assert steps.tries_of(replace(NEW, status=status, misses=misses), 1) == (tries, 3)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_last_try_has_no_backoff(cluster):
     steps = app(cluster, max_tries=2, backoff=60)[1].internals.execution()
     for retries, has_backoff in [(0, True), (1, False)]:
@@ -161,7 +161,7 @@ def test_entry_is_released_only_after_a_limit_that_does_not_stop():
     assert [each.release_after() for each in limits] == [None, None, 5 + MARGIN_SECONDS, None]
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(
     ("stops", "delay", "seconds"), [(False, 0, 8), (False, 2.5, 6), (False, 9, 4), (True, 9, 8)]
 )
@@ -175,7 +175,7 @@ async def test_slow_start_shortens_a_try_by_at_most_half(
     assert (limit.call_args.args[0], limit.call_args.kwargs["stops"]) == (seconds, stops)
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("kind", ["queue", "task"])
 @pytest.mark.parametrize("seconds", [1, 3, 6])
 async def test_async_job_is_reported_only_once_it_hangs(cluster, caplog, kind, seconds):
@@ -198,7 +198,7 @@ async def test_async_job_is_reported_only_once_it_hangs(cluster, caplog, kind, s
     assert all(each.message.startswith("task ") == (kind == "task") for each in hangs)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_async_task_that_ignores_a_limit_without_a_stop_loses_its_entry(cluster, caplog):
     async def stubborn():
         while now() < 15:
@@ -218,7 +218,7 @@ async def test_async_task_that_ignores_a_limit_without_a_stop_loses_its_entry(cl
 # -- failed and late writes
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("error", [NoMasterError, SessionExpiredError, QuotaExceededError])
 @pytest.mark.parametrize("method", ["start", "acknowledge"])
 async def test_write_is_repeated_each_second_with_one_warning(
@@ -236,7 +236,7 @@ async def test_write_is_repeated_each_second_with_one_warning(
     assert caplog.text.count("is waiting for the store") == 1
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(("error", "is_held"), [(NoMasterError, False), (SettingsError, True)])
 async def test_write_is_not_repeated_after_a_lost_entry_or_a_lasting_error(cluster, error, is_held):
     steps = app(cluster)[1].internals.execution()
@@ -244,7 +244,7 @@ async def test_write_is_not_repeated_after_a_lost_entry_or_a_lasting_error(clust
         await steps._while_held(Mock(held=is_held), Mock(side_effect=[example(error)]))
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("fields", [{"token": 10**6}, {"status": "READY"}, None], ids=str)
 @pytest.mark.parametrize("fails", [False, True])
 async def test_try_writes_nothing_after_its_record_was_taken_over(cluster, caplog, fields, fails):
@@ -268,7 +268,7 @@ async def test_try_writes_nothing_after_its_record_was_taken_over(cluster, caplo
     assert ("is dropped: its entry was lost" in caplog.text) != fails
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(
     "fields",
     [{"token": 10**6}, {"status": "SUCCESSFUL", "finished_at": TIME}],
@@ -284,7 +284,7 @@ async def test_task_is_not_started_if_a_newer_try_or_an_end_comes_first(
     assert await task.queue.size() == 0
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_cancelled_task_does_not_start_although_its_first_end_is_refused(
     cluster, monkeypatch
 ):
@@ -295,7 +295,7 @@ async def test_cancelled_task_does_not_start_although_its_first_end_is_refused(
     assert (await jobs.get_result(id)).status == "cancelled"
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(("method", "delay"), [("finish", 60), ("write", 0)])
 async def test_cancel_is_repeated_if_the_record_changes(cluster, monkeypatch, method, delay):
     async def attentive():
@@ -323,7 +323,7 @@ async def test_cancel_is_repeated_if_the_record_changes(cluster, monkeypatch, me
     assert await result.cancel() is False
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_failure_becomes_a_dead_letter_only_after_its_entry_has_left(cluster):
     _, task = app(cluster)
     id = (await task.enqueue()).id
@@ -332,7 +332,7 @@ async def test_failure_becomes_a_dead_letter_only_after_its_entry_has_left(clust
     assert not await task.queue.dead_letters()
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_outcome_whose_response_was_lost_is_closed_and_logged(cluster, monkeypatch, caplog):
     async def unanswered(records, record, revision, entry):
         if await records.finish(record, revision):
@@ -346,7 +346,7 @@ async def test_outcome_whose_response_was_lost_is_closed_and_logged(cluster, mon
     assert (await keys(jobs), caplog.text.count("succeeded in")) == (["results"], 1)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_task_that_an_old_client_requeued_is_waiting_and_can_be_cancelled(cluster):
     jobs, task = app(cluster)
     result = await task.enqueue()
@@ -360,7 +360,7 @@ async def test_task_that_an_old_client_requeued_is_waiting_and_can_be_cancelled(
     assert (result.status, await result.cancel(), await task.queue.size()) == ("waiting", True, 0)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_read_that_misses_the_progress_of_an_ending_task_gets_its_end(cluster):
     async def get(key):
         if b"/progress/" in key:
@@ -380,7 +380,7 @@ def test_crash_of_a_task_whose_record_has_expired_is_left_to_its_queue():
         assert steps.fail_blocked(JobReport("task", "", id=NEW.id), TimeoutError()) is False
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_error_that_follows_the_loss_of_its_entry_does_not_fail_a_task(cluster):
     async def interrupted():
         try:
@@ -397,7 +397,7 @@ async def test_error_that_follows_the_loss_of_its_entry_does_not_fail_a_task(clu
         assert await end_of(result) == "succeeded"
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_task_that_ends_during_a_stop_logs_no_error(cluster, caplog):
     jobs = Jobs(cluster.process(), grace=5)
     result = await jobs.task(sleep).enqueue(2)
@@ -405,7 +405,7 @@ async def test_task_that_ends_during_a_stop_logs_no_error(cluster, caplog):
     assert (await end_of(result), caplog.messages) == ("succeeded", [])
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("unique", [None, "key"])
 async def test_urgent_task_precedes_one_that_was_claimed_ahead(cluster, monkeypatch, unique):
     monkeypatch.setattr(consumer, "PAUSE_SECONDS", 1)
@@ -419,7 +419,7 @@ async def test_urgent_task_precedes_one_that_was_claimed_ahead(cluster, monkeypa
         assert entry.value.id == urgent.id
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("record", ["no JSON", "7"])
 async def test_task_with_a_corrupt_record_can_be_cleared(cluster, record):
     jobs, task = app(cluster)
@@ -430,7 +430,7 @@ async def test_task_with_a_corrupt_record_can_be_cleared(cluster, record):
 # -- what users are told
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_listing_shows_the_reason_of_a_postponement_and_of_a_timeout(cluster, caplog):
     (jobs, task), older = app(cluster, sleep, time_limit=1, max_tries=1), Jobs(cluster.process())
     older.task(fail)
@@ -444,7 +444,7 @@ async def test_listing_shows_the_reason_of_a_postponement_and_of_a_timeout(clust
     assert failed.error == "TimeoutError: the task exceeded its time limit of 1 s"
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_wait_ends_at_once_when_a_new_task_is_cancelled(cluster):
     _, task = app(cluster)
     waiting = await started(end_of(result := await task.enqueue()))
@@ -452,7 +452,7 @@ async def test_wait_ends_at_once_when_a_new_task_is_cancelled(cluster):
     assert await asyncio.wait_for(waiting, 1) == "cancelled"
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_each_failed_try_is_logged_with_its_number_and_traceback(cluster, caplog):
     async def broken():
         raise errors.pop(0)
@@ -474,7 +474,7 @@ async def test_each_failed_try_is_logged_with_its_number_and_traceback(cluster, 
     assert letter.host
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_task_without_an_entry_gets_its_own_reason_and_is_logged_once(cluster, caplog):
     jobs, task = app(cluster)
     cleared = await task.enqueue()
@@ -490,7 +490,7 @@ async def test_task_without_an_entry_gets_its_own_reason_and_is_logged_once(clus
     assert (cleared.args, buried.args) == (None, ())
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_timeout_of_a_wait_names_an_outage(cluster):
     jobs, task = app(cluster)
     result = await task.using(delay=60).enqueue()
@@ -500,7 +500,7 @@ async def test_timeout_of_a_wait_names_an_outage(cluster):
     assert jobs.store.ask_all.call_count < 10
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_running_task_is_listed_behind_a_whole_batch_of_backoffs(cluster, monkeypatch):
     monkeypatch.setattr(listing, "CLAIMS_BATCH", 2)
     jobs, task = app(cluster, sleep)

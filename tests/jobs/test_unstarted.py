@@ -12,7 +12,7 @@ from clusterconsensus.store.model.layout import CONSUMER_LOST, Failure, QueueKey
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.recipes.unstarted import repeat_take_back
 from tests.jobs.virtual_tasks import app, work
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 
 def stall_after(store, is_trigger, seconds, *, loses_response=False):
@@ -58,7 +58,7 @@ async def bury(queue):
 @pytest.mark.parametrize("loses_response", [False, True], ids=["late", "timed out"])
 @pytest.mark.parametrize("is_buried", [False, True], ids=["queued", "buried"])
 @pytest.mark.parametrize("was_idle", [False, True], ids=["busy", "idle"])
-@at_levels(7)
+@in_virtual_time
 async def test_entry_whose_claim_expires_unseen_runs_once(
     cluster, was_idle, is_buried, loses_response
 ):
@@ -80,7 +80,7 @@ async def test_entry_whose_claim_expires_unseen_runs_once(
 
 
 @pytest.mark.parametrize("other", ["after a requeue", "with more tries"])
-@at_levels(7)
+@in_virtual_time
 async def test_try_of_another_consumer_is_not_taken_back(cluster, other):
     runs = []
     queue = payments(cluster.process())
@@ -99,7 +99,7 @@ async def test_try_of_another_consumer_is_not_taken_back(cluster, other):
     await stop(loop)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_entry_that_is_lost_after_its_start_does_not_run_again(cluster):
     async def pay(entry):
         runs.append(entry)
@@ -128,7 +128,7 @@ async def test_entry_that_is_lost_after_its_start_does_not_run_again(cluster):
         ("cancelled", 0, "cancelled"),
     ],
 )
-@at_levels(9)
+@in_virtual_time
 async def test_task_that_is_lost_while_its_start_is_saved_keeps_its_try(
     cluster, meanwhile, count, status
 ):
@@ -160,7 +160,7 @@ async def test_task_that_is_lost_while_its_start_is_saved_keeps_its_try(
     assert (len(runs), result.status) == (count, status)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_start_that_arrives_after_its_try_was_taken_back_is_refused(cluster):
     async def change(change, *, timeout=None):
         if is_start(change, None) and not delayed:
@@ -187,7 +187,7 @@ async def test_start_that_arrives_after_its_try_was_taken_back_is_refused(cluste
     ("error", "is_closing", "attempts"),
     [(NoMasterError, False, 2), (NoMasterError, True, 1), (QuotaExceededError, False, 1)],
 )
-@at_levels(9)
+@in_virtual_time
 async def test_take_back_outlasts_only_an_outage_of_an_open_store(
     cluster, caplog, error, is_closing, attempts
 ):
@@ -205,7 +205,7 @@ async def test_take_back_outlasts_only_an_outage_of_an_open_store(
 
 
 @pytest.mark.slow
-@at_levels(7)
+@in_virtual_time
 async def test_tick_that_is_lost_during_its_claim_runs_once(cluster):
     ticks = []
     worker = cluster.process()
@@ -223,7 +223,7 @@ def has_claimed(change):
     return '"token":' in repr(change) and '"token":0' not in repr(change)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_death_keeps_its_documented_error_and_logs_the_doubt(cluster, caplog):
     queue = payments(cluster.process())
     await queue.put("pay")
@@ -235,7 +235,7 @@ async def test_death_keeps_its_documented_error_and_logs_the_doubt(cluster, capl
 
 
 @pytest.mark.slow
-@at_levels(9)
+@in_virtual_time
 async def test_only_try_of_a_task_counts_even_if_another_task_explains_the_death(cluster):
     async def pay():
         runs.append(None)
@@ -261,7 +261,7 @@ async def test_only_try_of_a_task_counts_even_if_another_task_explains_the_death
 
 
 @pytest.mark.essential
-@at_levels(9)
+@in_virtual_time
 async def test_cancelled_task_is_not_requeued_by_a_take_back(cluster):
     async def pay():
         runs.append(None)

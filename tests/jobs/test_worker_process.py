@@ -21,7 +21,7 @@ from clusterconsensus.jobs.worker.process import CLOSE_SECONDS, REPLACE_SECONDS
 from clusterconsensus.store.running import loops
 from tests.jobs.imitated_system import arguments_of, imitate, line_of, messages_in
 from tests.jobs.virtual_tasks import now
-from tests.store.virtual import at_levels, started
+from tests.store.virtual import in_virtual_time, started
 
 GRACE = 4
 STOPS = {"time_limit": 1, "stop_at_limit": True}
@@ -102,7 +102,7 @@ def worker(monkeypatch, short_path):
         yield worker
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(
     ("role", "own", "passed_on", "finishes"),
     [
@@ -139,7 +139,7 @@ async def test_only_a_second_stop_from_one_source_interrupts_a_job(
     assert (caplog.messages[-1], RunningJob.observer) == (f"{subject} has stopped", None)
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("system", ["gevent", "Windows"])
 async def test_signal_is_handled_where_the_system_allows_it(cluster, worker, monkeypatch, system):
     monkeypatch.setattr(process, "uses_gevent", lambda: True)
@@ -152,7 +152,7 @@ async def test_signal_is_handled_where_the_system_allows_it(cluster, worker, mon
     assert await serving == 0
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("role", [None, "threads", "queues"])
 async def test_failed_loop_fails_the_worker(cluster, worker, role):
     jobs = worker.connect(cluster, role)
@@ -163,7 +163,7 @@ async def test_failed_loop_fails_the_worker(cluster, worker, role):
     worker.deadline.assert_called_once_with(GRACE + CLOSE_SECONDS, 1, ANY)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_fork_of_a_job_has_default_handlers_and_reports_nothing(cluster, worker):
     worker.connect(cluster, "threads").queue("q")(sleep)
     serving = await worker.start()
@@ -174,7 +174,7 @@ async def test_fork_of_a_job_has_default_handlers_and_reports_nothing(cluster, w
     await serving
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(("has_changed", "is_signalled"), [(1, 0), (1, 1), (0, 1), (0, 0)])
 async def test_restart_waits_for_loadable_code_unless_a_signal_has_come(
     cluster, worker, monkeypatch, has_changed, is_signalled
@@ -192,7 +192,7 @@ async def test_restart_waits_for_loadable_code_unless_a_signal_has_come(
 # -- with threads
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(("other_seconds", "replaced_at"), [(0, 3.5), (4.7, 5), (60, 3.5 + GRACE)])
 async def test_hang_gets_a_successor_after_the_other_jobs_or_their_grace(
     cluster, worker, other_seconds, replaced_at
@@ -217,7 +217,7 @@ async def test_hang_gets_a_successor_after_the_other_jobs_or_their_grace(
     assert worker.reports() == []
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_worker_takes_work_again_when_a_hang_ends(cluster, worker, caplog):
     jobs = worker.connect(cluster, "threads")
     await jobs.queue("hangs", max_tries=1, **STOPS)(hang).put(5)
@@ -234,7 +234,7 @@ async def test_worker_takes_work_again_when_a_hang_ends(cluster, worker, caplog)
     assert await serving == 0
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_successor_is_told_of_healthy_ticks_only(cluster, worker):
     async def hanging():
         await hang(12)
@@ -255,7 +255,7 @@ async def test_successor_is_told_of_healthy_ticks_only(cluster, worker):
 # -- with processes
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_child_describes_its_program_and_is_silent_while_idle(cluster, worker, monkeypatch):
     monkeypatch.setattr(pool_child, "attach_paths", ["/\udcff"])
     jobs = worker.connect(cluster, "schedules")
@@ -272,7 +272,7 @@ async def test_child_describes_its_program_and_is_silent_while_idle(cluster, wor
     assert worker.reports() == [{"run": None} | each for each in ({}, start, {"is_exiting": True})]
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("reason", ["is not needed", "has reached --max-jobs"])
 async def test_child_retires_after_a_job_of_any_length(cluster, worker, caplog, reason):
     caplog.set_level("INFO", "clusterconsensus.jobs")
@@ -290,7 +290,7 @@ async def test_child_retires_after_a_job_of_any_length(cluster, worker, caplog, 
     assert await cluster.process().queue("q").size() == 1
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_child_without_any_loop_retires(cluster, worker):
     async def on_tick():
         pass
@@ -322,7 +322,7 @@ async def start_with_slow_handler(cluster, worker, monkeypatch, role, max_jobs):
     return await worker.start()
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("role", ["queues", "schedules"])
 @pytest.mark.parametrize("max_jobs", [1, 2, 9])
 async def test_child_retires_only_after_a_failure_is_logged(
@@ -336,7 +336,7 @@ async def test_child_retires_only_after_a_failure_is_logged(
     assert worker.reports()[-2] == {"run": None, "is_retiring": True}
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("role", ["queues", "schedules"])
 async def test_stop_ends_a_retiring_childs_wait_for_the_log(cluster, worker, monkeypatch, role):
     serving = await start_with_slow_handler(cluster, worker, monkeypatch, role, max_jobs=1)
@@ -346,7 +346,7 @@ async def test_stop_ends_a_retiring_childs_wait_for_the_log(cluster, worker, mon
     assert not any("is_retiring" in each for each in worker.reports())
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("kind", ["queue", "task"])
 async def test_child_exits_after_a_stopped_job_and_leaves_its_claim(
     cluster, worker, monkeypatch, kind
@@ -364,7 +364,7 @@ async def test_child_exits_after_a_stopped_job_and_leaves_its_claim(
     assert "time limit of 1 s" in run["claim"]["reason"]
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("options", [{}, {"time_limit": 1}, STOPS], ids="+".join)
 async def test_child_reports_a_tasks_backoff_and_limit_and_outlives_it(
     cluster, worker, monkeypatch, options
@@ -384,7 +384,7 @@ async def test_child_reports_a_tasks_backoff_and_limit_and_outlives_it(
     await serving
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(
     ("role", "has_schedule", "sweeps"),
     [("queues", False, True), ("queues", True, False), ("schedules", True, True)],
@@ -406,7 +406,7 @@ async def test_sweep_runs_unreported_with_the_schedules_if_there_are_any(
     await serving
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_jobs_are_active_neither_in_a_fork_nor_after_their_stop(cluster, monkeypatch):
     (jobs := Jobs(cluster.process())).queue("q")(sleep)
     async with jobs:
@@ -426,7 +426,7 @@ def test_descendants_are_the_other_processes_of_the_keeper(monkeypatch, tree, ex
     assert pool_child._has_descendants() == expected
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(
     ("rule", "seconds"),
     [
@@ -447,7 +447,7 @@ async def test_child_reports_the_shortest_period_as_a_ticks_limit(cluster, worke
     assert worker.reports()[1]["max_lateness"] == seconds
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("is_slow", [True, False])
 async def test_exit_that_waits_only_for_a_log_handler_is_no_failure(cluster, worker, is_slow):
     process.RELAY.has_given_up = is_slow

@@ -12,7 +12,7 @@ from clusterconsensus.store.model.operations import Put
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.store.recorded import TIMEOUT, Requests
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 
 LIMIT, EXPIRY = 7, 10
 
@@ -25,7 +25,7 @@ async def hits(store):
         yield second + 0.37, rng.randint(1, 3)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_sliding_window_counts_the_previous_window_until_the_current_one_ends(cluster):
     store, counts = cluster.process(), Counter()
     storage = AsyncStorage(store=store)
@@ -39,7 +39,7 @@ async def test_sliding_window_counts_the_previous_window_until_the_current_one_e
         counts[window] += cost * fits
 
 
-@at_levels(4)
+@in_virtual_time
 @pytest.mark.parametrize("cost", [1, 2])
 async def test_concurrent_hits_share_what_the_previous_window_leaves(cluster, cost):
     storage = AsyncStorage(store=cluster.process())
@@ -55,7 +55,7 @@ async def test_concurrent_hits_share_what_the_previous_window_leaves(cluster, co
     assert cluster.changes == []
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_fixed_window_ends_after_its_first_hit_despite_later_ones(cluster):
     storage = AsyncStorage(store=cluster.process())
     for pause, cost, total in [(0, 2, 2), (EXPIRY - 1, 3, 5), (3, 1, 1)]:
@@ -63,7 +63,7 @@ async def test_fixed_window_ends_after_its_first_hit_despite_later_ones(cluster)
         assert await storage.incr("key", EXPIRY, cost) == await storage.get("key") == total
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_reset_deletes_more_counters_than_one_step(cluster):
     for number in range(RESET_STEP + 1):
         await cluster.apply(Put(b"counter/limits/%d" % number, b"1"))

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from clusterconsensus import OutcomeUnknownError
-from tests.store.virtual import Process, at_levels, hold
+from tests.store.virtual import Process, hold, in_virtual_time
 
 BLOCKS = {
     "lock": lambda store: store.lock("x", ttl=60),
@@ -36,7 +36,7 @@ class BehindFrozenMember(Process):
 
 
 @pytest.mark.parametrize("recipe", BLOCKS)
-@at_levels(4)
+@in_virtual_time
 async def test_request_that_arrives_after_its_cleanup_leaves_no_key(cluster, recipe):
     store = BehindFrozenMember(cluster, 0)
     with pytest.raises(OutcomeUnknownError):
@@ -46,8 +46,8 @@ async def test_request_that_arrives_after_its_cleanup_leaves_no_key(cluster, rec
     assert (len(cluster.state.space.keys), len(cluster.state.leases)) == (0, 0)
 
 
-@at_levels(3)
-async def test_failed_attempt_writes_nothing_once_the_cluster_supports_that(cluster):
+@in_virtual_time
+async def test_failed_attempt_writes_nothing(cluster):
     store, other, space = cluster.process(), cluster.process(), cluster.state.space
     async with other.lock("x"), other.semaphore("x", 1), other.read_lock("x"):
         before = space.revision, len(cluster.state.leases)
@@ -55,13 +55,13 @@ async def test_failed_attempt_writes_nothing_once_the_cluster_supports_that(clus
         for lock in (store.lock("x"), store.semaphore("x", 1), store.write_lock("x")):
             assert not await lock.acquire(timeout=0)
         assert len(cluster.state.leases) == before[1]
-        assert (space.revision == before[0]) == (len(cluster.changes) == 3) == (cluster.level >= 5)
+        assert (space.revision, len(cluster.changes)) == (before[0], 3)
         await hold(store.read_lock("x", timeout=0), 0)
     await hold(store.lock("x", timeout=0), 0)
 
 
 @pytest.mark.slow
-@at_levels(5)
+@in_virtual_time
 async def test_overlapping_attempts_fail_only_while_the_lock_is_held(cluster):
     store = cluster.process()
     store.response_seconds = 0.02

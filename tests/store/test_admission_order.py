@@ -6,7 +6,7 @@ import itertools
 import pytest
 
 from clusterconsensus.store.model.layout import MAX_BLOCKERS
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 
 async def check(locks, departures, admitted):
@@ -31,7 +31,7 @@ async def check(locks, departures, admitted):
     await stop(*tasks.values())
 
 
-@at_levels(3)
+@in_virtual_time
 @pytest.mark.parametrize("kinds", [*map("".join, itertools.product("rw", repeat=4))])
 async def test_readers_wait_only_for_earlier_writers(cluster, kinds):
     def admitted(queue):
@@ -43,7 +43,7 @@ async def test_readers_wait_only_for_earlier_writers(cluster, kinds):
         await check([create[kind]("name") for kind in kinds], departures, admitted)
 
 
-@at_levels(3)
+@in_virtual_time
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("limit", [1, 2, MAX_BLOCKERS + 1])
 async def test_semaphore_admits_the_oldest_contenders(cluster, limit, processes):
@@ -53,7 +53,7 @@ async def test_semaphore_admits_the_oldest_contenders(cluster, limit, processes)
         await check(locks, departures, lambda queue: queue[:limit])
 
 
-@at_levels(3)
+@in_virtual_time
 @pytest.mark.parametrize("kind", ["read_lock", "write_lock"])
 async def test_waiter_finds_the_holder_beyond_a_page_of_other_keys(cluster, kind):
     store = cluster.process()

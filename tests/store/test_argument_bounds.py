@@ -12,12 +12,12 @@ from clusterconsensus.store.model.limits import MAX_KEY_BYTES, MAX_TTL_SECONDS, 
 from clusterconsensus.store.recipes.dead_letters import describe
 from clusterconsensus.store.recipes.timetable import timetable
 from tests.store.call_table import done
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 LONGEST = float(MAX_TTL_SECONDS)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_each_argument_is_accepted_only_within_its_bounds(cluster):
     store = cluster.process()
     queue, cache = store.queue("q"), store.cache("c", max_entries=9, max_bytes=2**22)
@@ -79,7 +79,7 @@ def test_times_are_rounded_as_documented():
     assert [arguments.time_until("delay", each) for each in delays] == [0, 0, 0, 0.5]
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_name_that_is_not_utf8_works_and_is_shown_as_text(cluster):
     store, name = cluster.process(), b"n\xff"
     lock, queue, barrier = store.lock(name, timeout=0), store.queue(name), store.barrier(name)
@@ -96,7 +96,7 @@ async def test_name_that_is_not_utf8_works_and_is_shown_as_text(cluster):
     await stop(holder)
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_foreign_key_that_is_not_utf8_does_not_break_a_listing(cluster):
     store = cluster.process()
     for prefix in (b"group/n/", b"map/n/", b"queue/n/dead/"):
@@ -107,7 +107,7 @@ async def test_foreign_key_that_is_not_utf8_does_not_break_a_listing(cluster):
     assert await store.queue("n").discard(letter.id) == 1
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_page_stays_within_its_prefix_whatever_precedes_it(cluster):
     store = cluster.process()
     for key in ("a", "b1", "b2", "c"):
@@ -117,7 +117,7 @@ async def test_page_stays_within_its_prefix_whatever_precedes_it(cluster):
         assert (len(page.kvs), page.revision) == (count, 4)
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_subclasses_of_text_and_dates_keep_their_type_in_a_map(cluster):
     class Markup(str):
         __slots__ = ()

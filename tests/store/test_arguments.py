@@ -17,12 +17,12 @@ from clusterconsensus.store import (
 )
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.store import contract
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 
 MINUTE = timedelta(minutes=1)
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_ttls_and_delays_accept_a_timedelta(cluster):
     store = cluster.process()
     queue = store.queue("x", ttl=MINUTE, backoff=MINUTE, max_backoff=MINUTE)
@@ -49,7 +49,7 @@ async def test_ttls_and_delays_accept_a_timedelta(cluster):
 
 
 @pytest.mark.parametrize(("kind", "value"), [(str, b"hi"), (bytes, "abcd"), (str | None, b"hi")])
-@at_levels(4)
+@in_virtual_time
 async def test_map_does_not_confuse_text_with_base64(cluster, kind, value):
     values = cluster.process().map("x", kind)
     with pytest.raises(ValueError, match="convert the value"):
@@ -57,7 +57,7 @@ async def test_map_does_not_confuse_text_with_base64(cluster, kind, value):
     assert await values.items() == {}
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_map_names_the_key_that_it_cannot_decode(cluster):
     store = cluster.process()
     await store.map("x", str).set("a", "text")
@@ -76,14 +76,14 @@ async def test_map_names_the_key_that_it_cannot_decode(cluster):
         (Put("a", "b"), "success="),
     ],
 )
-@at_levels(4)
+@in_virtual_time
 async def test_misplaced_operand_of_a_transaction_is_rejected(cluster, condition, advice):
     with pytest.raises(InvalidChangeError, match=advice):
         await cluster.process().transaction([condition], [Put("a", "new")])
     assert not cluster.changes
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_job_without_a_parameter_uses_up_nothing(cluster):
     store = cluster.process()
     for each in (store.queue("x"), store.schedule("x", every=60)):
@@ -121,7 +121,7 @@ def test_client_explains_wrong_types():
         asyncio.run(StoreClient("127.0.0.1:7200").get("x", timeout="1"))
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_id_of_an_unstarted_lease_is_refused(cluster):
     store = cluster.process()
     lease = store.lease(5)

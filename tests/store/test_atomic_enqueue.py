@@ -13,14 +13,14 @@ from clusterconsensus.store import (
     WaitTimeoutError,
 )
 from clusterconsensus.store.model.atomic_operations import Append, AppendWith
-from clusterconsensus.store.model.operations import SetQuota, Transaction
+from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.participant.helpers import Ports
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 from tests.support.patience import PATIENCE, until
 
 
-@at_levels(3, 4, 5, 6)
+@in_virtual_time
 async def test_entry_and_keys_are_written_in_one_revision(cluster):
     store = cluster.process()
     await store.put("a", "old", ttl=5)
@@ -33,16 +33,15 @@ async def test_entry_and_keys_are_written_in_one_revision(cluster):
     assert await store.get("id") == id.encode()
 
 
-@at_levels(5, 6)
-async def test_new_operation_is_used_only_if_needed_and_understood(cluster):
+@in_virtual_time
+async def test_only_a_put_with_further_writes_uses_append_with(cluster):
     queue = cluster.process().queue("q")
     await queue.put("v")
     await queue.put("v", id_key="id")
-    expected = AppendWith if cluster.level >= 6 else Transaction
-    assert [type(change) for change in cluster.changes] == [Append, expected]
+    assert [type(change) for change in cluster.changes] == [Append, AppendWith]
 
 
-@at_levels(5, 6)
+@in_virtual_time
 async def test_delay_and_priority_apply_to_an_entry_with_keys(cluster):
     queue = cluster.process().queue("q")
     delayed = await queue.put("delayed", delay=60, priority=0, id_key="a")
@@ -58,7 +57,7 @@ async def test_delay_and_priority_apply_to_an_entry_with_keys(cluster):
         assert entry.id == delayed
 
 
-@at_levels(5, 6)
+@in_virtual_time
 async def test_put_above_the_quota_writes_nothing(cluster):
     store = cluster.process()
     await store.change(SetQuota(5000))
@@ -80,7 +79,7 @@ async def test_put_above_the_quota_writes_nothing(cluster):
         ({"with_keys": [("a", "1")]}, "must be a dict"),
     ],
 )
-@at_levels(5, 6)
+@in_virtual_time
 async def test_invalid_keys_are_refused(cluster, arguments, message):
     with pytest.raises((InvalidOperationError, TypeError), match=message):
         await cluster.process().queue("q").put("v", **arguments)
@@ -88,7 +87,7 @@ async def test_invalid_keys_are_refused(cluster, arguments, message):
 
 
 @pytest.mark.slow
-@at_levels(5, 6)
+@in_virtual_time
 async def test_concurrent_puts_each_record_their_own_id(cluster):
     store = cluster.process()
     queue = store.queue("q")
@@ -97,7 +96,7 @@ async def test_concurrent_puts_each_record_their_own_id(cluster):
     assert await queue.size() == 1000
 
 
-@at_levels(4, 6)
+@in_virtual_time
 async def test_status_follows_an_entry_through_its_life(cluster):
     queue = cluster.process().queue("q", max_tries=2, backoff=5)
     id = await queue.put("v")

@@ -1,10 +1,10 @@
-"""The rules of each atomic operation, in the state machine and in the fallback for level 3."""
+"""The rules of each atomic operation."""
 
 import asyncio
 
 import pytest
 
-from clusterconsensus.store import LeaseNotFoundError, Transaction
+from clusterconsensus.store import LeaseNotFoundError
 from clusterconsensus.store.model.atomic_operations import (
     RESULT_TYPES,
     Add,
@@ -19,7 +19,7 @@ from clusterconsensus.store.model.atomic_operations import (
 )
 from clusterconsensus.store.model.layout import QueueKeys
 from clusterconsensus.store.model.operations import GrantLease
-from tests.store.virtual import at_levels, only_at_levels
+from tests.store.virtual import in_virtual_time
 
 QUEUE = QueueKeys(b"q")
 
@@ -28,7 +28,7 @@ def do(store, change):
     return store.internals.atomic(change, RESULT_TYPES[type(change)])
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_release_affects_only_the_key_of_its_own_lease(cluster):
     store = cluster.process()
     await do(store, PutExpiring(b"k", b"v", 1, 60))
@@ -42,7 +42,7 @@ async def test_release_affects_only_the_key_of_its_own_lease(cluster):
 
 
 @pytest.mark.parametrize("verdict", Verdict)
-@at_levels(3, 4)
+@in_virtual_time
 async def test_settle_affects_only_the_claim_of_its_own_lease(cluster, verdict):
     store = cluster.process()
     await do(store, QueuePut(b"q", b"v"))
@@ -58,7 +58,7 @@ async def test_settle_affects_only_the_claim_of_its_own_lease(cluster, verdict):
     assert (await do(store, Claim(b"q", 5, 4, 60))).tries == tries
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_repeated_enqueue_keeps_its_position_and_value(cluster):
     store = cluster.process()
     first = await do(store, Enqueue(b"l/", b"a", b"v", 1, 60))
@@ -70,7 +70,7 @@ async def test_repeated_enqueue_keeps_its_position_and_value(cluster):
     assert await store.get("l/a") == b"v"
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_ended_lease_can_neither_wait_nor_claim(cluster):
     store = cluster.process()
     revision = (await do(store, QueuePut(b"q", b"v"))).revision
@@ -80,7 +80,7 @@ async def test_ended_lease_can_neither_wait_nor_claim(cluster):
     assert cluster.state.space.revision == revision
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_one_of_several_concurrent_claims_wins(cluster):
     await do(cluster.process(), QueuePut(b"q", b"v"))
     claims = (do(cluster.process(), Claim(b"q", 5, id, 60)) for id in range(1, 6))
@@ -88,7 +88,7 @@ async def test_one_of_several_concurrent_claims_wins(cluster):
     assert len(cluster.state.leases) == 1
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_concurrent_additions_count_once_and_keep_the_lease(cluster):
     store = cluster.process()
     await do(store, PutExpiring(b"n", b"0", 9, 60))
@@ -97,7 +97,7 @@ async def test_concurrent_additions_count_once_and_keep_the_lease(cluster):
     assert (await store.entry("n")).lease == 9
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_put_with_a_ttl_revokes_no_lease_that_is_in_use(cluster):
     store = cluster.process()
     async with store.lease(60) as lease:
@@ -109,7 +109,7 @@ async def test_put_with_a_ttl_revokes_no_lease_that_is_in_use(cluster):
     assert await store.get("companion") == b"v"
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_leftover_timer_neither_takes_a_claim_nor_repeats_an_entry(cluster):
     store = cluster.process()
     await do(store, QueuePut(b"q", b"first", delay=1))
@@ -121,7 +121,7 @@ async def test_leftover_timer_neither_takes_a_claim_nor_repeats_an_entry(cluster
     assert [kv.lease for kv in (await store.range(QUEUE.claims)).kvs] == [1, 2]
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_consumer_stops_being_idle_when_it_claims(cluster):
     store = cluster.process()
     assert (await do(store, Claim(b"q", 5, 1, 60, wait=True))).position
@@ -130,7 +130,7 @@ async def test_consumer_stops_being_idle_when_it_claims(cluster):
     assert not (await store.range(QUEUE.consumers)).kvs
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_one_attempt_finds_the_entry_behind_many_dead_letters(cluster):
     store = cluster.process()
     queue = store.queue("q", max_tries=1)
@@ -139,14 +139,13 @@ async def test_one_attempt_finds_the_entry_behind_many_dead_letters(cluster):
         await do(store, Claim(b"q", 1, id, 1))
     await queue.put("good")
     await asyncio.sleep(5)
-    if cluster.level >= 4:
-        assert (await store.change(Claim(b"q", 1, 99, 60))).more
+    assert (await store.change(Claim(b"q", 1, 99, 60))).more
     async with queue.take(timeout=0) as entry:
         assert entry.value == b"good"
     assert await queue.dead() == [b"failed"] * 9
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_failure_of_a_purged_entry_leaves_no_claim(cluster):
     store = cluster.process()
     await do(store, QueuePut(b"q", b"v"))
@@ -154,23 +153,3 @@ async def test_failure_of_a_purged_entry_leaves_no_claim(cluster):
     await store.delete_range(QUEUE.entries)
     await do(store, Settle(b"q", b"", 1, Verdict.FAILED, 5))
     assert not (await store.range(QUEUE.claims)).kvs
-
-
-@pytest.mark.parametrize("meanwhile", ["done", "failed", "delayed"])
-@only_at_levels(3, reason="later levels claim without a read")
-async def test_slow_claim_notices_what_happened_after_its_read(cluster, meanwhile):
-    slow, other = cluster.process(), cluster.process()
-    await do(other, QueuePut(b"q", b"v"))
-
-    async def change_late(change, **options):
-        if isinstance(change, Transaction):
-            del slow.change
-            name = (await do(other, Claim(b"q", 5, 2, 60))).name
-            verdict = {"done": Verdict.DONE, "failed": Verdict.FAILED, "delayed": Verdict.UNSEEN}
-            await do(other, Settle(b"q", name, 2, verdict[meanwhile]))
-            if meanwhile == "delayed":
-                await other.put(QUEUE.claims + name, "")
-        return await other.change(change, **options)
-
-    slow.change = change_late
-    assert (await do(slow, Claim(b"q", 5, 1, 60))).tries == (2 if meanwhile == "failed" else 0)

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from clusterconsensus.store import Delete, Put, WaitTimeoutError
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_waiter_notices_a_lowering_between_two_raisings(cluster):
     barrier = cluster.process().barrier("x")
     await barrier.raise_()
@@ -19,7 +19,7 @@ async def test_waiter_notices_a_lowering_between_two_raisings(cluster):
     await waiter
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_double_barriers_with_nested_names_are_separate(cluster):
     store = cluster.process()
     parties = [("x/1", "a"), ("x", "1/b")]
@@ -29,7 +29,7 @@ async def test_double_barriers_with_nested_names_are_separate(cluster):
     await stop(*tasks)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_leaving_a_double_barrier_times_out(cluster):
     store = cluster.process()
     slow = await started(hold(store.double_barrier("x", 2, "slow"), 10))

@@ -13,7 +13,7 @@ from clusterconsensus.store.caller import keeper
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.recipes import queue as queues
 from clusterconsensus.store.recipes.awaiting import awaiting
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 BLOCKS = {
     "lease": lambda store: store.lease(4),
@@ -24,7 +24,7 @@ BLOCKS = {
 }
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_failed_block_waits_for_its_release_and_a_cancelled_one_only_briefly(cluster):
     for name, block in BLOCKS.items():
         for error in (KeyError, asyncio.CancelledError):
@@ -42,7 +42,7 @@ async def test_failed_block_waits_for_its_release_and_a_cancelled_one_only_brief
             assert not (await store.range("barrier/")).kvs
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_block_can_be_entered_after_a_refusal(cluster):
     store = cluster.process()
     await store.queue("x").put("")
@@ -54,7 +54,7 @@ async def test_block_can_be_entered_after_a_refusal(cluster):
         await hold(block, 0)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_party_that_gives_up_leaves_at_once_and_keeps_the_error_of_its_block(cluster):
     store = cluster.process()
     barrier = store.double_barrier("x", 2, "a", timeout=1)
@@ -76,7 +76,7 @@ async def test_party_that_gives_up_leaves_at_once_and_keeps_the_error_of_its_blo
     assert not (await store.range()).kvs
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_member_that_leaves_while_it_rejoins_stays_away(cluster):
     store = cluster.process()
     async with store.group("x", ttl=1).join("a"):
@@ -93,7 +93,7 @@ def stall(store, seconds):
     store.now = lambda: now() + seconds
 
 
-@at_levels(5)
+@in_virtual_time
 @pytest.mark.parametrize("reason", ["EXPIRED", "BLOCKED", "REVOKED", "CLOSED"])
 async def test_lost_lease_names_its_reason_despite_earlier_short_stalls(cluster, reason, caplog):
     store, lost = cluster.process(), Mock()
@@ -124,7 +124,7 @@ async def test_lost_lease_names_its_reason_despite_earlier_short_stalls(cluster,
     assert "ZeroDivisionError" in caplog.text
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_lease_that_was_not_lost_is_reported_as_not_held(cluster):
     lease = cluster.process().lease(1)
     for step in (lease.end, lambda: hold(lease, 0)):
@@ -133,7 +133,7 @@ async def test_lease_that_was_not_lost_is_reported_as_not_held(cluster):
             lease.check()
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_leases_beyond_one_renewal_are_all_renewed(cluster, monkeypatch):
     monkeypatch.setattr(keeper, "MAX_RENEWALS", 2)
     store = cluster.process()
@@ -143,7 +143,7 @@ async def test_leases_beyond_one_renewal_are_all_renewed(cluster, monkeypatch):
     assert {len(each.ids) for each in cluster.changes[5:]} == {1, 2}
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_cancellation_that_coincides_with_a_loss_stays_a_cancellation(cluster):
     store = cluster.process()
     holder = await started(hold(store.lock("x")))
@@ -154,7 +154,7 @@ async def test_cancellation_that_coincides_with_a_loss_stays_a_cancellation(clus
     assert holder.cancelled()
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_unknown_request_is_repeated_until_it_is_resolved_but_only_for_a_ttl(cluster):
     for error, retries in [
         (None, {1}),
@@ -173,7 +173,7 @@ async def test_unknown_request_is_repeated_until_it_is_resolved_but_only_for_a_t
         assert (store.retry.call_args.kwargs, store.internals.tasks) == ({"timeout": 1}, {})
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_each_long_wait_logs_its_holder_once_for_all_waiters(cluster, caplog):
     caplog.set_level(logging.INFO, "clusterconsensus.store")
     store, other = cluster.process(), cluster.process()
@@ -190,7 +190,7 @@ async def test_each_long_wait_logs_its_holder_once_for_all_waiters(cluster, capl
         assert [each.partition("held by ")[2] for each in caplog.messages] == names
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_callers_of_a_task_are_found_through_each_way_of_waiting(cluster):
     async def helper():
         await asyncio.sleep(0.1)
@@ -210,7 +210,7 @@ async def test_callers_of_a_task_are_found_through_each_way_of_waiting(cluster):
     assert found == [[asyncio.current_task()]] * 6 + [[]]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_job_can_change_the_delay_of_its_entry_only_while_it_holds_it(cluster):
     queue = cluster.process().queue("q", max_tries=3, backoff=0.5)
     await queue.put("")
@@ -237,7 +237,7 @@ async def test_job_can_change_the_delay_of_its_entry_only_while_it_holds_it(clus
         assert queues.failure_of(entry) is None
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("loss", ["outage", "counted outage", "stall", "deletion"])
 async def test_only_an_outage_refunds_the_try_of_a_lost_entry(cluster, loss):
     async def work():
@@ -261,7 +261,7 @@ async def test_only_an_outage_refunds_the_try_of_a_lost_entry(cluster, loss):
         assert entry.tries == (1 if loss == "outage" else 2)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_lock_in_the_cleanup_of_a_cancelled_task_reports_its_loss(cluster):
     async def work():
         try:
@@ -278,7 +278,7 @@ async def test_lock_in_the_cleanup_of_a_cancelled_task_reports_its_loss(cluster)
         await task
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_task_that_runs_the_acquire_of_another_may_release(cluster):
     async def use(acquiring):
         assert await acquiring
@@ -289,7 +289,7 @@ async def test_task_that_runs_the_acquire_of_another_may_release(cluster):
     assert await lock.contenders() == []
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_job_can_stop_its_queue_or_close_its_store_without_waiting_for_itself(cluster):
     async def job(entry):
         await (queue.stop() if entry.value == b"stop" else store.aclose())

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from clusterconsensus.store import WaitTimeoutError
-from tests.store.virtual import at_levels, stop
+from tests.store.virtual import in_virtual_time, stop
 
 COMMIT_SECONDS = 0.1
 
@@ -31,7 +31,7 @@ async def idle_consumers(cluster, processes, count, timeout=None):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("processes", "count"), [(1, 128), (4, 32)])
-@at_levels(9)
+@in_virtual_time
 async def test_idle_consumers_start_a_burst_within_a_few_commits(cluster, processes, count):
     tasks, starts = await idle_consumers(cluster, processes, count)
     producer = cluster.process()
@@ -44,7 +44,7 @@ async def test_idle_consumers_start_a_burst_within_a_few_commits(cluster, proces
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("entries", "most_claims"), [(1, 2), (2, 4), (20, 41)])
-@at_levels(9)
+@in_virtual_time
 async def test_few_entries_do_not_make_all_idle_consumers_claim(cluster, entries, most_claims):
     tasks, starts = await idle_consumers(cluster, 1, 200)
     for bursts in (1, 2, 3):
@@ -56,7 +56,7 @@ async def test_few_entries_do_not_make_all_idle_consumers_claim(cluster, entries
     await stop(*tasks)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_consumers_that_miss_a_burst_time_out_and_leave_nothing(cluster):
     tasks, starts = await idle_consumers(cluster, 1, 30, timeout=5)
     await cluster.process().queue("q").put_many([""] * 9)
@@ -66,7 +66,7 @@ async def test_consumers_that_miss_a_burst_time_out_and_leave_nothing(cluster):
 
 
 @pytest.mark.parametrize("commits", [0.5, 1.5, 3.5])
-@at_levels(9)
+@in_virtual_time
 async def test_consumers_that_are_cancelled_in_a_burst_give_their_entries_back(cluster, commits):
     tasks, _ = await idle_consumers(cluster, 1, 30)
     store = cluster.process()

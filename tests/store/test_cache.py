@@ -14,7 +14,6 @@ from clusterconsensus.store import (
     QuotaExceededError,
     StoreError,
     StoreState,
-    UnsupportedOperationError,
 )
 from clusterconsensus.store.member import evictions
 from clusterconsensus.store.model import operations as ops
@@ -23,7 +22,7 @@ from clusterconsensus.store.model.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES, 
 from tests.store import contract
 from tests.store.client.rig import simulate
 from tests.store.states import contents, reloaded
-from tests.store.virtual import EPOCH, at_levels, only_at_levels, stop
+from tests.store.virtual import EPOCH, in_virtual_time, only_at_levels, stop
 from tests.support.searches import how_many
 
 
@@ -67,7 +66,7 @@ async def test_cache_works_on_every_kind_of_store(setup):
     await cache.clear()
 
 
-@at_levels(6, 7)
+@in_virtual_time
 async def test_concurrent_adds_and_increments_are_atomic_and_take_one_request(cluster):
     caches = [cache_of(cluster.process()) for _ in range(4)] * 25
     assert sum(await asyncio.gather(*(each.add("n", "0", ttl=60) for each in caches))) == 1
@@ -77,7 +76,7 @@ async def test_concurrent_adds_and_increments_are_atomic_and_take_one_request(cl
 
 
 @pytest.mark.parametrize("skew", [0, 3600])
-@at_levels(6, 7)
+@in_virtual_time
 async def test_entry_expires_at_its_deadline_also_for_a_host_with_a_fast_clock(cluster, skew):
     store = cluster.process()
     store.internals.wall_clock = lambda: EPOCH + store.now() + skew
@@ -95,7 +94,7 @@ async def test_entry_expires_at_its_deadline_also_for_a_host_with_a_fast_clock(c
     assert (len(cluster.state.space.keys), len(cluster.state.leases)) == (1, 0)
 
 
-@at_levels(6, 7)
+@in_virtual_time
 async def test_entry_is_removed_although_the_replicated_clock_was_wrong(cluster):
     cluster.epoch += 10**8
     await cache_of(cluster.process()).set({"k": "v"}, ttl=5)
@@ -120,7 +119,7 @@ async def test_flood_of_short_entries_evicts_no_long_one_below_level_7(cluster, 
 
 @pytest.mark.parametrize("ttl", [None, 10**8])
 @pytest.mark.parametrize("limit", ["max_entries", "max_bytes", "quota"])
-@at_levels(7)
+@in_virtual_time
 async def test_cache_full_of_long_entries_still_limits_rates_and_locks(cluster, limit, ttl):
     store, old = cluster.process(), names(b"old", 100)
     limits = {"max_entries": {limit: 30}, "max_bytes": {limit: 20_000}, "quota": {}}[limit]
@@ -136,7 +135,7 @@ async def test_cache_full_of_long_entries_still_limits_rates_and_locks(cluster, 
     assert not await cache.add("lock", "v", ttl=60)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_set_touch_and_increment_make_an_entry_the_newest(cluster):
     cache = cache_of(cluster.process(), max_entries=5, cull=0)
     for key in "abcde":
@@ -150,7 +149,7 @@ async def test_set_touch_and_increment_make_an_entry_the_newest(cluster):
     assert b"".join(sorted(await cache.get(list("abcdef")))) == b"abcef"
 
 
-@at_levels(6, 7)
+@in_virtual_time
 async def test_evictions_are_counted_and_logged_once_per_cache(cluster, caplog, monkeypatch):
     monkeypatch.setattr(evictions, "MAX_WARNINGS", 2)
     caplog.clear()
@@ -165,7 +164,7 @@ async def test_evictions_are_counted_and_logged_once_per_cache(cluster, caplog, 
     ]
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_eviction_warning_shows_only_the_scheme_of_a_url(cluster, caplog):
     cache = cache_of(cluster.process(), "redis://:s3cret@127.0.0.1/1", max_entries=1)
     for key in "ab":
@@ -173,7 +172,7 @@ async def test_eviction_warning_shows_only_the_scheme_of_a_url(cluster, caplog):
     assert "the cache 'redis' began to evict" in caplog.text
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_expiry_deletion_and_refused_write_are_not_evictions(cluster, monkeypatch):
     def refuse(draft):
         raise QuotaExceededError("full")
@@ -221,7 +220,7 @@ def test_reader_without_submit_misses_an_expired_entry_and_gets_the_others():
 
 @pytest.mark.parametrize(("cull", "left"), [(0, 12), (1, 1), (4, 10)])
 @pytest.mark.parametrize("ttl", [None, 60])
-@at_levels(6, 7)
+@in_virtual_time
 async def test_full_cache_culls_its_oldest_entries(cluster, ttl, cull, left):
     cache, keys = cache_of(cluster.process(), max_entries=12, cull=cull), names(b"k", 13)
     for key in keys:
@@ -230,7 +229,7 @@ async def test_full_cache_culls_its_oldest_entries(cluster, ttl, cull, left):
 
 
 @pytest.mark.parametrize(("cull", "evicted"), [(0, 1), (1, 100), (3, 100), (10, 40)])
-@at_levels(6, 7)
+@in_virtual_time
 async def test_one_write_to_a_large_cache_culls_a_small_step(cluster, cull, evicted):
     cache, keys = cache_of(cluster.process(), max_entries=400, cull=cull), names(b"k", 400)
     await cache.set(dict.fromkeys(keys, "v"))
@@ -239,7 +238,7 @@ async def test_one_write_to_a_large_cache_culls_a_small_step(cluster, cull, evic
 
 
 @pytest.mark.slow
-@at_levels(6, 7)
+@in_virtual_time
 async def test_caches_together_leave_most_of_a_small_quota_free(cluster):
     store = cluster.process()
     await store.change(ops.SetQuota(100_000))
@@ -256,7 +255,7 @@ async def test_caches_together_leave_most_of_a_small_quota_free(cluster):
         await cache_of(store).set({"large": bytes(10_000)})
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_cache_leaves_half_of_the_history_to_other_data(cluster, monkeypatch):
     for module in ("draft", "cache_execution"):
         monkeypatch.setattr(
@@ -272,7 +271,7 @@ async def test_cache_leaves_half_of_the_history_to_other_data(cluster, monkeypat
 
 
 @pytest.mark.slow
-@at_levels(6, 7)
+@in_virtual_time
 async def test_many_keys_take_few_requests_and_a_lowered_limit_applies_in_steps(cluster):
     store, keys = cluster.process(), names(b"k", 2500)
     await cache_of(store).set(dict.fromkeys(keys, "v"))
@@ -284,13 +283,13 @@ async def test_many_keys_take_few_requests_and_a_lowered_limit_applies_in_steps(
 
 
 @pytest.mark.parametrize("ttl", [60, 0])
-@at_levels(6, 7)
+@in_virtual_time
 async def test_write_of_1000_keys_is_one_atomic_change(cluster, ttl):
     await cache_of(cluster.process()).set(dict.fromkeys(names(b"k", 1000), "v"), ttl=ttl)
     assert [len(change.entries) for change in cluster.changes] == [1000]
 
 
-@at_levels(6, 7)
+@in_virtual_time
 async def test_large_values_are_set_in_changes_of_at_most_1_mib(cluster):
     cache, values = cache_of(cluster.process()), dict.fromkeys(names(b"k", 4), bytes(MIB // 3))
     await cache.set({})
@@ -300,7 +299,7 @@ async def test_large_values_are_set_in_changes_of_at_most_1_mib(cluster):
     assert await cache.get(values) == values
 
 
-@at_levels(6, 7)
+@in_virtual_time
 async def test_clear_spares_caches_with_similar_names(cluster):
     caches = [cache_of(cluster.process(), name) for name in ("a", "", "a/", "a/b", "a%2F", "ab")]
     for cache in caches:
@@ -309,7 +308,7 @@ async def test_clear_spares_caches_with_similar_names(cluster):
     assert [bool(await each.get(["b/k"])) for each in caches] == [False] + [True] * 5
 
 
-@at_levels(6, 7)
+@in_virtual_time
 async def test_clear_deletes_at_most_125_entries_in_a_change(cluster):
     cache = cache_of(cluster.process())
     await cache.set(dict.fromkeys([b"", b"\xff" * 9, *names(b"k", 600)], "v"), ttl=600)
@@ -320,7 +319,7 @@ async def test_clear_deletes_at_most_125_entries_in_a_change(cluster):
 
 
 @pytest.mark.slow
-@at_levels(7)
+@in_virtual_time
 async def test_concurrent_clears_do_not_each_repeat_every_step(cluster):
     caches, keys = [cache_of(cluster.process(), max_entries=10**6) for _ in range(20)], 5000
     await caches[0].set(dict.fromkeys(names(b"k", keys), "v"))
@@ -331,7 +330,7 @@ async def test_concurrent_clears_do_not_each_repeat_every_step(cluster):
 
 
 @pytest.mark.slow
-@at_levels(7)
+@in_virtual_time
 async def test_clear_ends_and_removes_all_earlier_entries_while_others_write(cluster):
     async def write():
         for batch in range(100):
@@ -348,7 +347,7 @@ async def test_clear_ends_and_removes_all_earlier_entries_while_others_write(clu
     assert await cache.get(old) == {}
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_cancelled_clear_stops_and_can_be_repeated(cluster):
     cache = cache_of(cluster.process())
     await cache.set(dict.fromkeys(names(b"k", 750), "v"))
@@ -361,7 +360,7 @@ async def test_cancelled_clear_stops_and_can_be_repeated(cluster):
     assert cluster.state.size_bytes == 0
 
 
-@at_levels(6, 7)
+@in_virtual_time
 async def test_bad_input_is_refused_with_its_limit(cluster):
     cache, largest = cache_of(cluster.process()), bytes(MAX_VALUE_BYTES - 12)
     await cache.set({"a": largest, "b": largest, "n": "9" * 600})
@@ -376,16 +375,6 @@ async def test_bad_input_is_refused_with_its_limit(cluster):
         with pytest.raises(error, match=text):
             await call
     assert await cache.get(["a", "b"]) == {b"a": largest, b"b": largest}
-
-
-@only_at_levels(3, 4, 5, reason="later levels have the operation")
-async def test_older_cluster_refuses_writes_with_the_remedy(cluster):
-    cache = cache_of(cluster.process())
-    with pytest.raises(UnsupportedOperationError, match="level 6; upgrade all members"):
-        await cache.add("k", "v")
-    assert await cache.get(["k"]) == {}
-    await cache.clear()
-    assert not cluster.changes
 
 
 @pytest.mark.slow

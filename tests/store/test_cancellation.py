@@ -12,7 +12,7 @@ from clusterconsensus.store.model.operations import SetQuota, Transaction
 from clusterconsensus.store.recipes import cancellation
 from clusterconsensus.store.recipes.consumer import LOOP_LENGTH
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.store.virtual import at_levels, stop
+from tests.store.virtual import in_virtual_time, stop
 
 
 async def fail(queue):
@@ -33,7 +33,7 @@ async def keys(store):
     return [kv.key for kv in (await store.range("queue/")).kvs]
 
 
-@at_levels(4, 5, 6)
+@in_virtual_time
 async def test_cancel_removes_each_kind_of_waiting_entry_with_all_its_keys(cluster, monkeypatch):
     monkeypatch.setattr(cancellation, "SEARCH_PAGE", 1)
     store = cluster.process()
@@ -44,7 +44,7 @@ async def test_cancel_removes_each_kind_of_waiting_entry_with_all_its_keys(clust
     assert await keys(store) == []
 
 
-@at_levels(4, 5, 6)
+@in_virtual_time
 @pytest.mark.parametrize("name", ["x", "x" * 60_000], ids=["short", "long"])
 async def test_clear_removes_each_kind_of_waiting_entry_with_all_its_keys(cluster, name):
     store = cluster.process()
@@ -56,7 +56,7 @@ async def test_clear_removes_each_kind_of_waiting_entry_with_all_its_keys(cluste
     assert await keys(store) == []
 
 
-@at_levels(3, 5)
+@in_virtual_time
 async def test_running_done_and_dead_entries_are_not_removed(cluster):
     queue = cluster.process().queue("x", max_tries=1)
     dead, running = await queue.put("dead"), await queue.put("running")
@@ -72,7 +72,7 @@ async def test_running_done_and_dead_entries_are_not_removed(cluster):
         await queue.cancel(None)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_entry_that_the_same_store_has_claimed_ahead_is_cancelled(cluster):
     store = cluster.process()
     queue = store.queue("x")
@@ -85,7 +85,7 @@ async def test_entry_that_the_same_store_has_claimed_ahead_is_cancelled(cluster)
     assert await keys(store) == []
 
 
-@at_levels(4, 5)
+@in_virtual_time
 @pytest.mark.parametrize("delay", [0, 0.004])
 async def test_race_with_a_claim_has_one_winner(cluster, delay):
     store, consumer, delivered, cancelled = cluster.process(), cluster.process(), [], []
@@ -109,7 +109,7 @@ async def test_race_with_a_claim_has_one_winner(cluster, delay):
     assert (sorted(delivered + cancelled), await keys(store)) == (ids, [])
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_concurrent_calls_count_each_entry_once(cluster):
     store = cluster.process()
     queue, ids = store.queue("x"), await waiting_entries(store)
@@ -118,7 +118,7 @@ async def test_concurrent_calls_count_each_entry_once(cluster):
 
 
 @pytest.mark.slow
-@at_levels(5)
+@in_virtual_time
 async def test_clear_takes_small_steps_and_ends_beside_faster_producers(cluster):
     store, added = cluster.process(), 0
 
@@ -140,7 +140,7 @@ async def test_clear_takes_small_steps_and_ends_beside_faster_producers(cluster)
     assert max(len(each.success) for each in cluster.changes if type(each) is Transaction) == 128
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_clear_of_a_full_store_continues_after_a_timeout(cluster):
     queue = cluster.process().queue("x")
     for _ in range(300):
@@ -164,7 +164,7 @@ def test_registered_job_cancels_and_clears_through_its_blocking_queue():
         assert (done, job.queue.clear(), store.range("queue/").count) == ([0, 2], 1, 0)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_cancelling_one_backoff_leaves_the_timer_of_another(cluster):
     queue = cluster.process().queue("x", backoff=10)
     ids = [await queue.put(value) for value in "ab"]

@@ -11,7 +11,7 @@ from clusterconsensus.store import LeaseLostError, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Append, Take
 from clusterconsensus.store.model.operations import RevokeLease
 from clusterconsensus.store.recipes.consumer import LOOP_LENGTH
-from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 
 async def fill(cluster, count):
@@ -38,7 +38,7 @@ def claims(cluster):
 
 
 @pytest.mark.slow
-@at_levels(5)
+@in_virtual_time
 async def test_backlog_costs_one_change_for_each_entry(cluster):
     await fill(cluster, 50)
     await take(cluster.process(), 50)
@@ -53,7 +53,7 @@ async def test_backlog_costs_one_change_for_each_entry(cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loops", [1, 100])
-@at_levels(5)
+@in_virtual_time
 async def test_waiting_consumer_makes_two_changes_for_each_entry(cluster, loops):
     done, queue = [], cluster.process().queue("x", ttl=600)
     tasks = [asyncio.create_task(queue.run(done.append)) for _ in range(loops)]
@@ -68,26 +68,26 @@ async def test_waiting_consumer_makes_two_changes_for_each_entry(cluster, loops)
 
 
 @pytest.mark.parametrize("ending", ["pause", "close"])
-@at_levels(3, 4, 5)
+@in_virtual_time
 async def test_entry_that_was_not_started_returns_without_a_try(cluster, ending):
     store = cluster.process()
     await fill(cluster, 21)
     await take(store, 20)
-    assert claims(cluster) == (cluster.level >= 5)
+    assert claims(cluster) == 1
     await (store.aclose() if ending == "close" else asyncio.sleep(0.05))
     assert await take(cluster.process(), timeout=0) == (20, 1)
     assert (len(cluster.state.space.keys), len(cluster.state.leases)) == (0, 0)
 
 
 @pytest.mark.parametrize("options", [{"timeout": 0}, {"max_tries": 1}])
-@at_levels(5)
+@in_virtual_time
 async def test_single_attempts_and_single_tries_are_not_claimed_ahead(cluster, options):
     await fill(cluster, 21)
     await take(cluster.process(), 20, **options)
     assert claims(cluster) == 0
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_own_urgent_entry_precedes_the_one_that_was_claimed_ahead(cluster):
     store = cluster.process()
     await fill(cluster, 21)
@@ -96,7 +96,7 @@ async def test_own_urgent_entry_precedes_the_one_that_was_claimed_ahead(cluster)
     assert [await take(store), await take(store)] == [(99, 1), (20, 1)]
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_single_attempt_finds_an_entry_that_came_during_the_pause(cluster):
     store = cluster.process()
     await fill(cluster, 20)
@@ -107,7 +107,7 @@ async def test_single_attempt_finds_an_entry_that_came_during_the_pause(cluster)
         await take(store, timeout=0)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_entry_is_due_if_a_test_advances_the_clock_during_the_pause(cluster):
     store = cluster.process()
     await store.queue("x").put("99", delay=1000)
@@ -120,7 +120,7 @@ async def test_entry_is_due_if_a_test_advances_the_clock_during_the_pause(cluste
 
 
 @pytest.mark.slow
-@at_levels(5)
+@in_virtual_time
 async def test_stopped_loop_leaves_no_claim_whenever_it_is_stopped(cluster):
     for step in range(25):
         done, queue = [], cluster.process().queue("x")
@@ -135,7 +135,7 @@ async def test_stopped_loop_leaves_no_claim_whenever_it_is_stopped(cluster):
         assert rest == [(number, 1) for number in range(len(done), 8)]
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_loop_that_is_stopping_does_not_claim(cluster):
     async def job(entry):
         await asyncio.sleep(1)
@@ -149,7 +149,7 @@ async def test_loop_that_is_stopping_does_not_claim(cluster):
 
 
 @pytest.mark.slow
-@at_levels(5)
+@in_virtual_time
 async def test_cancelled_loop_of_takes_loses_no_entry_and_leaves_no_lease(cluster):
     async def consume():
         while True:
@@ -170,7 +170,7 @@ async def test_cancelled_loop_of_takes_loses_no_entry_and_leaves_no_lease(cluste
         assert seen == [(number, 1) for number in range(12)]
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_lost_entry_is_reported_although_the_next_was_claimed(cluster):
     store = cluster.process()
     await fill(cluster, 21)
@@ -182,7 +182,7 @@ async def test_lost_entry_is_reported_although_the_next_was_claimed(cluster):
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
-@at_levels(5)
+@in_virtual_time
 async def test_unknown_outcome_of_the_combined_change_leaves_nothing_claimed(cluster, is_applied):
     async def unreliable(change, *, timeout=None):
         if isinstance(change, Take) and change.done_lease:
@@ -199,11 +199,3 @@ async def test_unknown_outcome_of_the_combined_change_leaves_nothing_claimed(clu
         await hold(store.queue("x").take(), 0)
     assert await take(cluster.process(), timeout=0) == (21, 1)
     assert len(cluster.state.space.keys) == 0
-
-
-@only_at_levels(4, reason="later levels acknowledge and claim in one change")
-async def test_loop_below_level_5_makes_two_changes_for_each_entry(cluster):
-    await fill(cluster, 10)
-    task = await started(cluster.process().queue("x").run(lambda entry: None))
-    assert kinds(cluster) == {"Claim": 11, "Settle": 10}
-    await stop(task)

@@ -11,7 +11,7 @@ from clusterconsensus.state import Context, hooks_of
 from clusterconsensus.store import Store, Transaction, WaitTimeoutError
 from clusterconsensus.store.replicated.clock_reset import STEP_KEYS
 from tests.participant import helpers
-from tests.store.virtual import EPOCH, at_levels, only_at_levels, started, stop
+from tests.store.virtual import EPOCH, in_virtual_time, only_at_levels, started, stop
 
 DAY = 86_400
 YEAR = 365 * DAY
@@ -39,7 +39,7 @@ async def take(queue, timeout):
         return entry.value, round(now())
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_schedules_continue_on_time(cluster):
     ticked, registered = [], []
     cluster.epoch += YEAR
@@ -53,7 +53,7 @@ async def test_schedules_continue_on_time(cluster):
     assert registered == ticked[1:]
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_running_job_keeps_its_lease(cluster):
     ticks = []
     cluster.epoch += YEAR
@@ -66,7 +66,7 @@ async def test_running_job_keeps_its_lease(cluster):
 
 
 @pytest.mark.parametrize("writes", [0, 1], ids=["registration", "claim"])
-@at_levels(5)
+@in_virtual_time
 async def test_runner_that_read_the_wrong_time_cannot_write_it_afterwards(cluster, writes):
     apply, transactions, ticks = cluster.apply, [], []
 
@@ -85,7 +85,7 @@ async def test_runner_that_read_the_wrong_time_cannot_write_it_afterwards(cluste
     assert [due for due, _ in ticks] == [60, 120][writes:]
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_delayed_entries_are_due_when_their_producers_meant(cluster):
     queue = cluster.process().queue("a/b")
     await queue.put("before", delay=500)
@@ -112,7 +112,7 @@ async def test_entry_delayed_before_the_upgrade_keeps_the_rest_of_its_delay(clus
 
 
 @pytest.mark.slow
-@at_levels(5)
+@in_virtual_time
 async def test_many_timers_are_moved_in_steps_and_other_keys_stay(cluster):
     store, count = cluster.process(), 2 * STEP_KEYS
     others = {".schedules/x": "?", "schedule/x/y": "", "queue/q/tries/due/z": "", "queue/": ""}

@@ -10,7 +10,7 @@ from clusterconsensus import ConsensusError, OutcomeUnknownError
 from clusterconsensus.store import StaleWatchError, WaitTimeoutError
 from clusterconsensus.store.lazy import LazyStore
 from tests.store.client.rig import simulate
-from tests.store.virtual import EPOCH, at_levels, hold, started, stop
+from tests.store.virtual import EPOCH, hold, in_virtual_time, started, stop
 from tests.support.options import subsets
 
 
@@ -26,7 +26,7 @@ def taking(seconds):
     assert clock() - began == pytest.approx(seconds, abs=0.3)
 
 
-@at_levels(5)
+@in_virtual_time
 @combinations(max_tries=3, backoff=1, max_backoff=3)
 @pytest.mark.parametrize("time_limit", [None, 1])
 async def test_failing_job_is_retried_as_its_queue_specifies(cluster, options, time_limit):
@@ -50,7 +50,7 @@ async def test_failing_job_is_retried_as_its_queue_specifies(cluster, options, t
     assert [(each.id, each.tries) for each in await queue.dead_letters()] == [(id, tries)]
 
 
-@at_levels(5)
+@in_virtual_time
 @combinations(time_limit=5, grace=2)
 @pytest.mark.parametrize("kind", ["queue", "schedule"])
 async def test_stop_waits_for_the_job_its_time_limit_or_its_grace(cluster, options, kind):
@@ -69,7 +69,7 @@ async def test_stop_waits_for_the_job_its_time_limit_or_its_grace(cluster, optio
         await running
 
 
-@at_levels(5)
+@in_virtual_time
 @combinations(ttl=55, max_lateness=5)
 @pytest.mark.parametrize(
     "times",
@@ -89,7 +89,7 @@ async def test_schedule_skips_a_late_tick_only_on_request(cluster, options, time
         assert [each.ttl for each in store.leases.values()] == [options.get("ttl", 10)]
 
 
-@at_levels(4)
+@in_virtual_time
 @combinations(max_staleness_seconds=4)
 async def test_partitioned_mirror_is_readable_until_its_staleness_limit(cluster, options):
     store = cluster.process()
@@ -103,7 +103,7 @@ async def test_partitioned_mirror_is_readable_until_its_staleness_limit(cluster,
                 assert not read(mirror)
 
 
-@at_levels(4)
+@in_virtual_time
 @pytest.mark.parametrize("timeout", [0, 2])
 async def test_every_wait_ends_at_its_timeout(cluster, timeout):
     store, other = cluster.process(), cluster.process()
@@ -130,7 +130,7 @@ async def test_every_wait_ends_at_its_timeout(cluster, timeout):
     await stop(*holders)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_every_release_in_an_outage_ends_at_its_timeout(cluster):
     store = cluster.process()
     lease, lock = await store.lease(60).start(), store.lock("n", ttl=60)

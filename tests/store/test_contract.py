@@ -167,8 +167,6 @@ async def test_queue_delivers_the_largest_value_after_a_delay(setup):
     queue, value = setup.store.queue("x", ttl=TTL), b"v" * MAX_VALUE_BYTES
     with pytest.raises(InvalidOperationError, match=str(MAX_VALUE_BYTES)):
         await queue.put(value + b"v")
-    if setup.kind == "fallback":
-        value = value[: 1024 * 1024]  # the limit of older members
     await queue.put(value, delay=0.05)
     async with queue.take() as entry:
         assert entry.value == value
@@ -292,7 +290,7 @@ async def test_closing_ends_holders_before_their_locks_are_released(setup):
 
 # An embedded store is also the other one.
 @pytest.mark.sample(2, "kind")
-@on("virtual", "fallback", "remote", "shared", *contract.BLOCKING, *contract.IMPAIRED_CLIENTS)
+@on("virtual", "remote", "shared", *contract.BLOCKING, *contract.IMPAIRED_CLIENTS)
 async def test_closing_ends_every_wait(setup):
     store = setup.store
     async with contextlib.AsyncExitStack() as held:

@@ -8,7 +8,6 @@ from datetime import timedelta
 
 import pytest
 
-from clusterconsensus.feature_levels import ISOLATION_LEVEL
 from clusterconsensus.state import Context
 from clusterconsensus.store import LeaseLostError, StoreState, WaitTimeoutError
 from clusterconsensus.store.member.inspector import Inspector
@@ -16,7 +15,7 @@ from clusterconsensus.store.model.atomic_operations import Append, Claim
 from clusterconsensus.store.model.layout import parse_failure
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import KeyValue
-from tests.store.virtual import EPOCH, at_levels, hold, inspector, started, stop
+from tests.store.virtual import EPOCH, hold, in_virtual_time, inspector, started, stop
 
 
 @dataclass
@@ -34,7 +33,7 @@ async def fail(queue, error=None):
             raise error or ValueError
 
 
-@at_levels(3, 4, 5)
+@in_virtual_time
 async def test_undecodable_entries_become_dead_letters_with_their_last_try(cluster, caplog):
     store = cluster.process()
     bad = [b"\xff", b'"\xff"', b"{}", b'{"to": "nobody"}', b"[" * 100_000]
@@ -50,7 +49,7 @@ async def test_undecodable_entries_become_dead_letters_with_their_last_try(clust
 
 
 @pytest.mark.parametrize("form", ["take", "run"])
-@at_levels(3, 4, 5, 6)
+@in_virtual_time
 async def test_entry_that_an_old_consumer_cannot_decode_waits_for_a_new_one(cluster, form, caplog):
     old, new = cluster.process().queue("x", int), cluster.process().queue("x", str)
     id = await new.put("text")
@@ -63,7 +62,7 @@ async def test_entry_that_an_old_consumer_cannot_decode_waits_for_a_new_one(clus
 
 
 @pytest.mark.slow
-@at_levels(5)
+@in_virtual_time
 async def test_take_times_out_among_undecodable_entries(cluster):
     store = cluster.process()
     for _ in range(500):
@@ -73,7 +72,7 @@ async def test_take_times_out_among_undecodable_entries(cluster):
     assert await store.queue("x").size()
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_invalid_arguments_change_nothing(cluster):
     queue = cluster.process().queue("x", Mail)
     for call, message in [
@@ -92,7 +91,7 @@ class UnprintableError(Exception):
         raise RuntimeError
 
 
-@at_levels(3, 4, 5)
+@in_virtual_time
 async def test_dead_letter_keeps_a_bounded_error_that_logs_escape(cluster, caplog):
     store = cluster.process()
     queue = store.queue("x", max_tries=2)
@@ -108,7 +107,7 @@ async def test_dead_letter_keeps_a_bounded_error_that_logs_escape(cluster, caplo
     assert all(each.getMessage().isprintable() for each in caplog.records)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_dead_letter_names_the_consumer_that_died(cluster, caplog):
     dying, other = cluster.process(), cluster.process()
     queue = dying.queue("x", ttl=2, max_tries=2)
@@ -117,7 +116,7 @@ async def test_dead_letter_names_the_consumer_that_died(cluster, caplog):
     claim = queue.take()
     async with claim:
         claim.abandon()
-    deaths = 3 if cluster.level >= ISOLATION_LEVEL else 1  # it runs alone after two
+    deaths = 3  # it runs alone after two
     for number in range(deaths):
         dying.internals.owner, dying.is_partitioned = f"dying:{number + 1}", False
         with pytest.raises(LeaseLostError):  # noqa: PT012  # the end of the block raises
@@ -133,7 +132,7 @@ async def test_dead_letter_names_the_consumer_that_died(cluster, caplog):
     assert f"entry {id} of queue 'x' is a dead letter: {letter.error}" in caplog.text
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_consumer_with_more_tries_continues_the_count(cluster):
     store = cluster.process()
     await store.queue("x").put("entry")
@@ -147,7 +146,7 @@ async def test_consumer_with_more_tries_continues_the_count(cluster):
     assert len(cluster.state.space.keys) == 0
 
 
-@at_levels(3, 5)
+@in_virtual_time
 async def test_dead_letters_are_paged_and_removed_once(cluster):
     queue, rival = (cluster.process().queue("x", max_tries=1) for _ in range(2))
     sizes = [MAX_VALUE_BYTES // 2] * 3 + [1] * 37
@@ -176,7 +175,7 @@ def test_mutated_failure_records_are_parsed_or_ignored():
     assert parsed
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_age_counts_from_when_an_entry_became_ready(cluster):
     async def age_after(seconds):
         await member.page("queues")
@@ -212,7 +211,7 @@ def test_age_is_found_after_many_delayed_entries_in_few_steps():
     assert (row.ready, row.oldest_ready_seconds, is_cut) == (1000, 1000, False)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_full_store_keeps_only_the_start_of_an_error(cluster):
     queue = cluster.process().queue("x", max_tries=1)
     await queue.put("a")
@@ -226,7 +225,7 @@ async def test_full_store_keeps_only_the_start_of_an_error(cluster):
 
 
 @pytest.mark.slow
-@at_levels(5)
+@in_virtual_time
 async def test_ages_take_no_queue_out_of_the_metrics(cluster):
     for number in range(40 * 70):
         await cluster.apply(Append(b"%d" % (number % 40), b"", delay=1))

@@ -14,7 +14,7 @@ from tests.harness.async_processes import async_process
 from tests.manual.pages import stated_output
 from tests.participant.helpers import Ports
 from tests.store.documented import RECIPES
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 from tests.support.documents import examples
 from tests.support.patience import PATIENCE
 
@@ -79,7 +79,7 @@ def test_documented_recipes_survive_process_kills(tmp_path, members):
     [(examples("more-locks"), [()] * 2), (examples("more-queues"), [("ada@example.org",)])],
     ids=["locks", "queues"],
 )
-@at_levels(4)
+@in_virtual_time
 async def test_examples_of_the_topic_pages_run(cluster, group, expected, capsys):
     calls = []
 

@@ -10,10 +10,10 @@ from clusterconsensus.store.model.limits import MAX_OPERATIONS, MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import Put
 from clusterconsensus.store.recipes.breaking import break_lock
 from tests.store.client.rig import simulate
-from tests.store.virtual import at_levels, hold
+from tests.store.virtual import hold, in_virtual_time
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_negative_timeout_makes_one_attempt_and_a_huge_one_is_accepted(cluster):
     queue = cluster.process().queue("q")
     for timeout in (-1, 1e300, math.inf):
@@ -57,7 +57,7 @@ def test_long_name_and_large_dead_letters_stay_within_the_size_of_a_change():
     simulate(main)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_dead_letter_without_details_has_no_time(cluster):
     queue = cluster.process().queue("q")
     await cluster.apply(Put(queue.graves + b"100/1", b"value"))
@@ -65,7 +65,7 @@ async def test_dead_letter_without_details_has_no_time(cluster):
     assert (letter.value, letter.time, letter.error) == (b"value", None, "")
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_breaking_a_semaphore_without_owner_records_removes_its_first_contender(cluster):
     store = cluster.process()
     first, _ = [await store.put(f"semaphore/s/{name}", name) for name in "ab"]

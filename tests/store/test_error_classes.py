@@ -6,11 +6,10 @@ import contextlib
 import pytest
 
 from clusterconsensus import ConsensusError, OutcomeUnknownError
-from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store import UnsupportedOperationError, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Release, RenewLeases
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
-from tests.store.virtual import at_levels, started, stop
+from tests.store.virtual import in_virtual_time, started, stop
 from tests.support.error_table import ERRORS, example, row_of
 from tests.support.faults import application_errors
 
@@ -48,7 +47,7 @@ def fail_once(store, method, error, is_wanted=lambda request: True):
 
 @pytest.mark.costly(3)
 @pytest.mark.parametrize("kind", BLOCKS)
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_error_in_a_block_reaches_its_caller_and_ends_the_lease(cluster, kind):
     async def fail(error):
         async with BLOCKS[kind](store):
@@ -68,7 +67,7 @@ async def test_error_in_a_block_reaches_its_caller_and_ends_the_lease(cluster, k
 
 @pytest.mark.essential
 @pytest.mark.parametrize("time_limit", [None, 5])
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_error_of_a_job_fails_only_its_entry(cluster, time_limit, caplog):
     async def job(entry):
         raise errors[int(entry.value)]
@@ -87,7 +86,7 @@ async def test_error_of_a_job_fails_only_its_entry(cluster, time_limit, caplog):
 
 
 @pytest.mark.slow
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_error_of_a_job_fails_only_its_tick(cluster):
     async def job(tick):
         ticks.append(tick)
@@ -104,7 +103,7 @@ async def test_error_of_a_job_fails_only_its_tick(cluster):
     assert [each.previous for each in ticks[1:]] == [each.time for each in ticks[:-1]]
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_holder_outlasts_any_failure_of_one_renewal(cluster):
     store = cluster.process()
     async with store.lock("x", ttl=3) as lock:
@@ -116,7 +115,7 @@ async def test_holder_outlasts_any_failure_of_one_renewal(cluster):
             del store.change
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_release_is_repeated_after_transient_errors_only(cluster):
     for kind in REFUSALS:
         store, name = cluster.process(), kind.__name__
@@ -131,7 +130,7 @@ async def test_release_is_repeated_after_transient_errors_only(cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["queue", "schedule"])
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_loop_outlasts_the_errors_that_may_pass_and_raises_the_others(cluster, source):
     async def job(work):
         done.append(work)
@@ -153,7 +152,7 @@ async def test_loop_outlasts_the_errors_that_may_pass_and_raises_the_others(clus
         await stop(loop)
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_watch_of_a_recipe_continues_after_retryable_errors_only(cluster):
     for kind in ERRORS:
         store = cluster.process()
@@ -165,7 +164,7 @@ async def test_watch_of_a_recipe_continues_after_retryable_errors_only(cluster):
             assert await anext(members, "ended") == expected, kind
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_waiter_outlasts_the_retryable_errors_of_its_watch(cluster):
     async def failing(kind):
         raise example(kind)
@@ -182,7 +181,7 @@ async def test_waiter_outlasts_the_retryable_errors_of_its_watch(cluster):
         assert type(outcome) is (type(None) if passes else kind)
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_entry_is_not_reported_as_done_unless_its_acknowledgement_is_confirmed(cluster):
     async def work(store, name, error):
         async with store.queue(name, ttl=100).take(timeout=0):

@@ -10,13 +10,12 @@ from clusterconsensus.store import (
     InvalidOperationError,
     LeaseLostError,
     QuotaExceededError,
-    UnsupportedOperationError,
 )
 from clusterconsensus.store.model.atomic_operations import Finish
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import RevokeLease, SetQuota
 from clusterconsensus.store.running.isolation import Isolation
-from tests.store.virtual import at_levels, only_at_levels, started, stop
+from tests.store.virtual import in_virtual_time, started, stop
 
 
 async def contents(store, prefix=""):
@@ -47,7 +46,7 @@ def warnings(caplog):
 
 
 @pytest.mark.parametrize("ttl", [None, 60])
-@at_levels(7)
+@in_virtual_time
 async def test_entry_and_keys_change_in_one_revision(cluster, ttl):
     store = cluster.process()
     revision, queue = await store.put("key", "old", ttl=5), store.queue("q")
@@ -66,7 +65,7 @@ async def test_entry_and_keys_change_in_one_revision(cluster, ttl):
     assert not cluster.state.leases
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_backlog_costs_one_change_for_each_entry(cluster):
     store = cluster.process()
     queue = await filled(store, 20)
@@ -80,7 +79,7 @@ async def test_backlog_costs_one_change_for_each_entry(cluster):
 
 
 @pytest.mark.slow
-@at_levels(7)
+@in_virtual_time
 async def test_many_consumers_finish_each_entry_once(cluster, warnings):
     stores = [cluster.process() for _ in range(2)]
     await filled(stores[0], 1000)
@@ -94,7 +93,7 @@ async def test_many_consumers_finish_each_entry_once(cluster, warnings):
     assert not warnings.text
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_changed_key_leaves_the_entry_to_its_block(cluster):
     store = cluster.process()
     queue = await filled(store, 1)
@@ -106,7 +105,7 @@ async def test_changed_key_leaves_the_entry_to_its_block(cluster):
     assert await contents(store) == {"key": b"other"}
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_lost_claim_writes_nothing_and_the_loss_is_still_reported(cluster):
     store = cluster.process()
     queue = await filled(store, 1)
@@ -124,7 +123,7 @@ async def test_lost_claim_writes_nothing_and_the_loss_is_still_reported(cluster)
     assert (await store.get("key"), await queue.size()) == (None, 1)
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_entry_is_finished_once_and_only_within_its_block(cluster):
     store = cluster.process()
     queue = await filled(store, 2)
@@ -138,7 +137,7 @@ async def test_entry_is_finished_once_and_only_within_its_block(cluster):
     assert len(await contents(store)) == 1
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_entry_stays_done_if_its_block_then_raises(cluster):
     store = cluster.process()
     queue = await filled(store, 1, max_tries=1)
@@ -153,7 +152,7 @@ async def test_entry_stays_done_if_its_block_then_raises(cluster):
     assert await contents(store) == {"key": b"new"}
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_rest_of_a_job_counts_as_running_and_delays_no_other_entry(cluster, warnings):
     store, other, ended = cluster.process(), cluster.process(), []
     queue = await filled(store, 2, ttl=3)
@@ -174,7 +173,7 @@ async def test_rest_of_a_job_counts_as_running_and_delays_no_other_entry(cluster
     assert not store.internals.singleton(Isolation)._running
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_own_revocation_is_no_loss_while_the_response_is_late(cluster, warnings):
     store = cluster.process()
     queue = await filled(store, 1)
@@ -185,7 +184,7 @@ async def test_own_revocation_is_no_loss_while_the_response_is_late(cluster, war
     assert not warnings.text
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_only_try_of_the_next_entry_is_not_claimed_ahead(cluster):
     store, sizes = cluster.process(), []
     queue = await filled(store, 2, max_tries=1)
@@ -199,7 +198,7 @@ async def test_only_try_of_the_next_entry_is_not_claimed_ahead(cluster):
 
 
 @pytest.mark.parametrize("is_applied", [True, False])
-@at_levels(7)
+@in_virtual_time
 async def test_unknown_outcome_keeps_the_block_running_and_leaks_no_claim(cluster, is_applied):
     store, results = cluster.process(), []
     queue, change = await filled(store, 2), store.change
@@ -229,7 +228,7 @@ async def test_unknown_outcome_keeps_the_block_running_and_leaks_no_claim(cluste
 
 
 @pytest.mark.parametrize("seconds", [0, 0.0005, 0.001, 0.002, 0.003])
-@at_levels(7)
+@in_virtual_time
 async def test_cancelled_job_is_finished_entirely_or_runs_again(cluster, seconds):
     store = cluster.process()
     queue = await filled(store, 2)
@@ -245,7 +244,7 @@ async def test_cancelled_job_is_finished_entirely_or_runs_again(cluster, seconds
     assert not cluster.state.leases
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_full_store_accepts_only_a_change_that_frees_room(cluster):
     store, results = cluster.process(), []
     queue = await filled(store, 3, ttl=3)
@@ -264,24 +263,6 @@ async def test_full_store_accepts_only_a_change_that_frees_room(cluster):
     assert (results, await queue.size()) == ([True] * 3, 0)
 
 
-@only_at_levels(4, 5, 6, reason="later levels have the operation")
-async def test_older_cluster_refuses_and_leaves_the_entry_to_its_job(cluster, warnings):
-    store = cluster.process()
-    queue = await filled(store, 3)
-
-    async def job(entry):
-        cluster.reset_counts()
-        with pytest.raises(UnsupportedOperationError, match="level 7"):
-            await queue.finish(entry, "key", "new", revision=0)
-        await asyncio.sleep(1)
-        assert (entry.held, cluster.changes) == (True, [])
-
-    loop = await started(queue.run(job))
-    await asyncio.sleep(5)
-    await stop(loop)
-    assert (await queue.size(), warnings.text) == (0, "")
-
-
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -297,7 +278,7 @@ async def test_older_cluster_refuses_and_leaves_the_entry_to_its_job(cluster, wa
         ({"delete": [str(number) for number in range(100)]}, "0 to 100, got 101"),
     ],
 )
-@at_levels(7)
+@in_virtual_time
 async def test_invalid_arguments_are_refused(cluster, arguments, message):
     store = cluster.process()
     queue = await filled(store, 1)

@@ -7,7 +7,7 @@ import pytest
 from clusterconsensus.store import LeaseLostError
 from clusterconsensus.store.recipes.breaking import break_lock
 from tests.store.client.rig import simulate
-from tests.store.virtual import at_levels, hold, lagging, started, stop
+from tests.store.virtual import hold, in_virtual_time, lagging, started, stop
 
 TTL = 10
 
@@ -32,7 +32,7 @@ class Holder:
 
 @pytest.mark.essential
 @pytest.mark.parametrize("fault", ["partition", "slow responses", "close"])
-@at_levels(4)
+@in_virtual_time
 async def test_holder_is_cancelled_before_the_next_holder_starts(cluster, fault):
     store = lagging(cluster, 1000)  # no watch tells it of the loss
     holder = await Holder().enter(store.lock("x", ttl=TTL))
@@ -55,7 +55,7 @@ async def test_holder_is_cancelled_before_the_next_holder_starts(cluster, fault)
 
 
 @pytest.mark.essential
-@at_levels(4)
+@in_virtual_time
 async def test_holder_after_a_forced_release_has_a_higher_token(cluster):
     tokens = []
     holders = []
@@ -79,7 +79,7 @@ WAITS = {
 @pytest.mark.essential
 @pytest.mark.parametrize("is_partitioned", [False, True])
 @pytest.mark.parametrize("wait", WAITS)
-@at_levels(4)
+@in_virtual_time
 async def test_abandoned_wait_leaves_no_key_claim_or_watch(cluster, wait, is_partitioned):
     def remains():
         return len(cluster.state.space.keys), len(cluster.state.watches)
@@ -99,7 +99,7 @@ async def test_abandoned_wait_leaves_no_key_claim_or_watch(cluster, wait, is_par
 
 
 @pytest.mark.essential
-@at_levels(4)
+@in_virtual_time
 async def test_entry_has_one_consumer_at_a_time_and_stays_until_one_finishes_it(cluster):
     queue = cluster.process().queue("x")
     first = lagging(cluster, 1000)

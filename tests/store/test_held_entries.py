@@ -13,7 +13,7 @@ from clusterconsensus.store.recipes.held_entries import (
     new_entry_key,
     read_values,
 )
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 
 
 async def claim(store):
@@ -25,7 +25,7 @@ async def values(store):
     return [value async for value in read_values(store, "q")]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_concurrent_requeues_keep_every_entry_and_its_count(cluster):
     store = cluster.process()
     sent = [b"%02d" % number for number in range(VALUES_PER_PAGE + 1)]
@@ -38,7 +38,7 @@ async def test_concurrent_requeues_keep_every_entry_and_its_count(cluster):
     assert [(await claim(store)).deliveries for _ in range(2)] == [1, 2]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_largest_entry_moves_within_its_priority(cluster):
     store = cluster.process()
     for size, priority in [(MAX_VALUE_BYTES, 1), (1, 1), (2, 2)]:
@@ -47,7 +47,7 @@ async def test_largest_entry_moves_within_its_priority(cluster):
     assert [len(value) for value in await values(store)] == [1, MAX_VALUE_BYTES, 2]
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("is_applied", [False, True])
 async def test_entry_pauses_once_after_a_move_with_an_unknown_outcome(cluster, is_applied):
     async def time_out(*arguments):
@@ -63,7 +63,7 @@ async def test_entry_pauses_once_after_a_move_with_an_unknown_outcome(cluster, i
     assert (round(store.now()), await values(store)) == (5, [b"a"])
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("is_during_move", [False, True])
 async def test_former_holder_does_not_move_the_entry_of_another(cluster, is_during_move):
     async def take_over():
@@ -86,7 +86,7 @@ async def test_former_holder_does_not_move_the_entry_of_another(cluster, is_duri
     assert await store.queue("q").status(id) == "taken"
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_former_holder_leaves_the_id_key_of_a_moved_entry(cluster):
     store = cluster.process()
     await store.queue("q").put(b"names id", id_key="id")
@@ -101,7 +101,7 @@ async def test_former_holder_leaves_the_id_key_of_a_moved_entry(cluster):
     assert await values(store) == [b"names new"]
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize(("value", "new_id_key"), [(b"names id", b"id"), (b"other", b"new")])
 async def test_entry_stays_if_its_id_key_cannot_be_renamed(cluster, value, new_id_key):
     store = cluster.process()
@@ -112,7 +112,7 @@ async def test_entry_stays_if_its_id_key_cannot_be_renamed(cluster, value, new_i
     assert await store.get("id") == (await claim(store)).id == entry.id
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("kind", ["foreign id", "expiring", "lost claim"])
 async def test_entry_that_cannot_move_returns_to_its_position(cluster, kind):
     store = cluster.process()
@@ -125,7 +125,7 @@ async def test_entry_that_cannot_move_returns_to_its_position(cluster, kind):
     assert (await claim(store)).id == entry.id
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_reading_the_values_of_a_growing_queue_ends(cluster):
     store = cluster.process()
     await store.queue("q").put_many([b"old"] * (2 * VALUES_PER_PAGE + 1))

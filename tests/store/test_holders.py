@@ -5,7 +5,7 @@ import contextvars
 
 import pytest
 
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 
 async def held_without_task(lock, context):
@@ -28,7 +28,7 @@ async def detached(work):
     return (await started(work)).result()
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_thread_sees_no_hold_that_may_belong_to_another_task(cluster):
     lock = cluster.process().semaphore("x", 2)
     async with lock:
@@ -41,7 +41,7 @@ async def test_thread_sees_no_hold_that_may_belong_to_another_task(cluster):
     await stop(first, second)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_task_that_may_have_started_a_failed_acquire_cannot_adopt(cluster):
     lock = cluster.process().lock("x")
     await hold(lock, 0)
@@ -53,7 +53,7 @@ async def test_task_that_may_have_started_a_failed_acquire_cannot_adopt(cluster)
     assert not await held_without_task(lock, contextvars.copy_context())
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_after_a_failed_acquire_only_the_heir_can_adopt(cluster):
     lock = cluster.process().lock("x")
     assert await asyncio.create_task(acquire(lock))
@@ -64,7 +64,7 @@ async def test_after_a_failed_acquire_only_the_heir_can_adopt(cluster):
 
 
 @pytest.mark.parametrize(("waited", "changes"), [(1, 4), (3, 5)])
-@at_levels(4)
+@in_virtual_time
 async def test_owner_record_is_corrected_after_a_long_wait_and_removed(cluster, waited, changes):
     store = cluster.process()
     first = await started(hold(store.lock("x", ttl=100), waited))
@@ -74,7 +74,7 @@ async def test_owner_record_is_corrected_after_a_long_wait_and_removed(cluster, 
     assert not (await store.range()).kvs
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_lock_object_forgets_the_tasks_that_have_released_it(cluster):
     lock = cluster.process().lock("x")
     await asyncio.gather(hold(lock, 0), hold(lock, 0))

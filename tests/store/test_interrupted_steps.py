@@ -8,13 +8,11 @@ import pytest
 
 from clusterconsensus import (
     DeniedError,
-    NoMasterError,
-    NotAppliedError,
     OutcomeUnknownError,
     ParticipantClosedError,
     ReadFailedError,
 )
-from clusterconsensus.feature_levels import OLDEST_LEVEL, SINGLE_TRY_LEVEL
+from clusterconsensus.feature_levels import SINGLE_TRY_LEVEL
 from clusterconsensus.store import LeaseLostError, WaitTimeoutError, lazy, wire
 from clusterconsensus.store.caller import waiting
 from clusterconsensus.store.model import atomic_operations as atomic
@@ -22,8 +20,7 @@ from clusterconsensus.store.model import errors
 from clusterconsensus.store.model.operations import Event, KeyValue, Put, Range, RevokeLease
 from clusterconsensus.store.recipes import dead_letters, map_replica
 from clusterconsensus.store.recipes.cache import replace_entry
-from tests.store.recorded import Requests
-from tests.store.virtual import at_levels, hold, lagging, run, started, stop
+from tests.store.virtual import hold, in_virtual_time, lagging, run, started, stop
 from tests.support.error_table import example
 
 
@@ -37,7 +34,7 @@ def after_next_read(store, write):
     store.ask_all = overtaken
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_removal_of_dead_letters_makes_one_step_and_reports_it(cluster, monkeypatch):
     monkeypatch.setattr(dead_letters, "PAGE", 2)
     store = cluster.process()
@@ -49,7 +46,7 @@ async def test_removal_of_dead_letters_makes_one_step_and_reports_it(cluster, mo
     assert (await queue.discard(timeout=0), await queue.size()) == (1, 2)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_cancel_repeats_a_failed_removal_until_its_timeout(cluster):
     store = cluster.process()
     queue = store.queue("q")
@@ -61,7 +58,7 @@ async def test_cancel_repeats_a_failed_removal_until_its_timeout(cluster):
     assert (await queue.cancel(id), (await store.range()).kvs) == (True, ())
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_take_times_out_although_undecodable_entries_are_available(cluster, caplog):
     store = cluster.process()
     await store.queue("q").put_many(["no JSON"] * 9)
@@ -71,7 +68,7 @@ async def test_take_times_out_although_undecodable_entries_are_available(cluster
     assert caplog.text.count("failed to decode the entry") == 3
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_take_with_other_terms_does_not_continue_the_previous_one(cluster):
     store = cluster.process()
     await store.queue("q").put_many(["a", "b"])
@@ -80,7 +77,7 @@ async def test_take_with_other_terms_does_not_continue_the_previous_one(cluster)
             assert [each.ttl for each in store.leases.values()] == [ttl]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_entry_that_arrives_while_its_store_closes_is_returned_untried(cluster):
     store, queue = cluster.process(), cluster.process().queue("q")
     await queue.put("running")
@@ -96,7 +93,7 @@ async def test_entry_that_arrives_while_its_store_closes_is_returned_untried(clu
     await asyncio.gather(running, closing)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_mirror_loads_again_after_a_compaction_between_its_pages(cluster, monkeypatch):
     async def compact():
         await values.delete("a")
@@ -116,7 +113,7 @@ async def test_mirror_loads_again_after_a_compaction_between_its_pages(cluster, 
         await values.mirror()
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_mirror_that_is_closed_while_it_loads_stays_closed_until_it_is_awaited(cluster):
     store = cluster.process()
     mirror = store.map("m", int).mirror()
@@ -131,7 +128,7 @@ async def test_mirror_that_is_closed_while_it_loads_stays_closed_until_it_is_awa
     assert (mirror, len(mirror), len(cluster.state.watches)) == ({"key": 1}, 1, 1)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_cache_replaces_only_an_existing_entry_and_splits_what_cannot_fit(cluster):
     cache = cluster.process().cache("c", max_entries=9, max_bytes=3000)
     await cache.set({key: bytes(2000) for key in "abc"})
@@ -139,7 +136,7 @@ async def test_cache_replaces_only_an_existing_entry_and_splits_what_cannot_fit(
     assert await cache.get(list("abc")) == {b"c": b"new"}
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_counter_estimates_its_time_left_if_its_member_cannot_report_it(cluster):
     store = await lazy.LazyStore(cluster.process).__aenter__()
     expiring, lasting = store.counter("e", ttl=7), store.counter("l")
@@ -150,7 +147,7 @@ async def test_counter_estimates_its_time_left_if_its_member_cannot_report_it(cl
         await store.counter("e").seconds_left()
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_lazy_store_starts_anew_in_a_forked_child(cluster, monkeypatch):
     store = lazy.LazyStore(cluster.process)
     monkeypatch.setattr(lazy, "_stores", [store])
@@ -161,7 +158,7 @@ async def test_lazy_store_starts_anew_in_a_forked_child(cluster, monkeypatch):
     assert [each["started"] for each in lazy._inherited] == [parents]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_lost_lock_is_acquired_again_and_then_released_once(cluster):
     store = cluster.process()
     lock = store.lock("x")
@@ -176,7 +173,7 @@ async def test_lost_lock_is_acquired_again_and_then_released_once(cluster):
         _ = lock.token
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_description_tells_holders_from_waiters(cluster):
     store = cluster.process()
     read, write = store.read_lock("x"), store.write_lock("x")
@@ -193,7 +190,7 @@ async def test_description_tells_holders_from_waiters(cluster):
         await stop(*tasks)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_wait_skips_no_revision_between_its_short_requests_and_its_watch(cluster):
     async def next_events(keys):
         asked.append(keys.revision)
@@ -209,7 +206,7 @@ async def test_wait_skips_no_revision_between_its_short_requests_and_its_watch(c
     assert (asked, cluster.watches) == ([2, 3, 4, 5, 5, 6], 1)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_read_through_the_master_fails_as_a_read(cluster):
     store = cluster.process()
     store.internals.lag.is_lagging = True
@@ -221,45 +218,7 @@ async def test_read_through_the_master_fails_as_a_read(cluster):
         await waiting.read_at_least(store, [Range(b"k")], 0)
 
 
-def test_steps_for_old_members_report_only_what_is_certain():
-    async def main(cluster):
-        store = cluster.process()
-        queue, perform = store.queue("q"), store.internals.atomic
-        await queue.put("")
-        after_next_read(store, queue.clear)
-        assert not (await perform(atomic.Claim(b"q", 5, 7, 60), atomic.ClaimResult)).name
-        await queue.put_many(["a", "b"])
-        claims = [await perform(atomic.Claim(b"q", 5, id, 60), atomic.ClaimResult) for id in (1, 2)]
-        assert [each.more for each in claims] == [True, False]
-        await store.delete(queue.entries + claims[0].name)
-        await store.change(RevokeLease(2))
-        for id, claim in enumerate(claims, 1):
-            result = await perform(atomic.Reject(b"q", claim.name, id, "", ""), atomic.Applied)
-            assert (result.succeeded, await queue.dead()) == (id == 1, [])
-        assert not cluster.state.leases
-        store._feature_level = AsyncMock(return_value=OLDEST_LEVEL)
-        store.change = AsyncMock(side_effect=OutcomeUnknownError("timed out"))
-        with pytest.raises(NotAppliedError, match="failed to grant"):
-            await store.put("key", "", ttl=5)
-        store.change = AsyncMock(side_effect=[Mock(succeeded=False), NoMasterError("outage")])
-        with pytest.raises(NoMasterError):
-            await perform(atomic.Release(b"key", 1), atomic.Applied)
-
-    run(main, OLDEST_LEVEL)
-
-
-def test_steps_for_old_members_share_the_timeout_of_their_call():
-    async def main(cluster):
-        store = cluster.process()
-        requests, store.response_seconds = Requests(store), 2
-        for timeout, left in [(5, 3), (1, 0.001)]:
-            await store.put("key", "", ttl=60, timeout=timeout)
-            assert requests[-1][1] == pytest.approx(left, rel=0.01)
-
-    run(main, OLDEST_LEVEL)
-
-
-@at_levels(9)
+@in_virtual_time
 async def test_refund_after_a_stop_applies_only_to_the_own_claim(cluster):
     store = cluster.process()
     queue = store.queue("q")
@@ -271,7 +230,7 @@ async def test_refund_after_a_stop_applies_only_to_the_own_claim(cluster):
             assert (await store.entry(before.key) != before) == (lease == own)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_party_whose_key_was_just_deleted_begins_the_round_only_after_rejoining(cluster):
     store = cluster.process()
     after_next_read(store, lambda: store.delete_range("group/"))
@@ -280,7 +239,7 @@ async def test_party_whose_key_was_just_deleted_begins_the_round_only_after_rejo
     assert (await store.range("group/", revision=began.kv.mod_revision)).kvs
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_map_replaces_a_key_only_in_the_revision_that_was_read(cluster):
     values = cluster.process().map("m", int)
     for number, expected in enumerate([(None, 0), (0, 2), (1, 3)]):
@@ -302,7 +261,7 @@ def test_single_try_is_not_repeated_after_an_older_consumer_died_with_it():
     run(main, SINGLE_TRY_LEVEL - 1)  # from that level on, the members prevent it
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("error", [DeniedError, asyncio.CancelledError])
 async def test_entry_is_returned_if_its_earlier_tries_cannot_be_read(cluster, error):
     store, queue = cluster.process(), cluster.process().queue("q", backoff=0)
@@ -317,7 +276,7 @@ async def test_entry_is_returned_if_its_earlier_tries_cannot_be_read(cluster, er
         assert entry.tries == 2
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("error", [DeniedError, asyncio.CancelledError])
 async def test_party_leaves_a_double_barrier_if_its_wait_fails(cluster, error):
     store = cluster.process()
@@ -328,7 +287,7 @@ async def test_party_leaves_a_double_barrier_if_its_wait_fails(cluster, error):
     assert (await store.range()).kvs == ()
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("error", [errors.CompactedError, errors.CostLimitError])
 async def test_mirror_loads_again_if_its_check_is_refused(cluster, error):
     async def refuse(*arguments, **options):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 from tests.sync.helpers import Background, until
 
 
@@ -20,7 +20,7 @@ def generator(_):
 
 
 @pytest.mark.parametrize("job", [awaits_cancelled_future, generator])
-@at_levels(4)
+@in_virtual_time
 async def test_async_loops_survive_unfinished_jobs(cluster, job, caplog):
     store = cluster.process()
     queue = store.queue("x", backoff=0)
@@ -33,7 +33,7 @@ async def test_async_loops_survive_unfinished_jobs(cluster, job, caplog):
     assert await asyncio.gather(*loops) == [None, None]
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_cancelling_a_loop_during_its_job_ends_it(cluster):
     store = cluster.process()
     await store.queue("x").put("entry")

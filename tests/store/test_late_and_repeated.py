@@ -6,7 +6,6 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus import NoMasterError, OutcomeUnknownError
-from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store import CompactedError, Event, KeyValue, Put, Range
 from clusterconsensus.store.caller.lag import LAG_SECONDS, LagDetector
 from clusterconsensus.store.client.watches import Cursor, Subscriptions
@@ -16,7 +15,7 @@ from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
 from clusterconsensus.store.recipes.map_replica import MapReplica
 from tests.store import states
 from tests.store.client.rig import simulate
-from tests.store.virtual import at_levels, started, stop
+from tests.store.virtual import in_virtual_time, started, stop
 
 EVENTS = (Event(KeyValue(b"k")),)
 
@@ -67,7 +66,7 @@ def test_late_result_does_not_lower_the_known_revision():
     simulate(main)
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_late_response_to_an_earlier_renewal_does_not_shorten_a_lease(cluster):
     async def change(request, **options):
         result = await send(request, **options)
@@ -90,7 +89,7 @@ async def test_late_response_to_an_earlier_renewal_does_not_shorten_a_lease(clus
         assert lease.deadline == deadline
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_new_leases_do_not_postpone_the_renewal_of_an_older_one(cluster):
     store = cluster.process()
     async with store.lock("old", ttl=3) as lock:
@@ -100,7 +99,7 @@ async def test_new_leases_do_not_postpone_the_renewal_of_an_older_one(cluster):
         assert lock.held
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_lease_that_is_ended_twice_is_released_once(cluster):
     store = cluster.process()
     assert await store.lock("x").acquire()
@@ -110,7 +109,7 @@ async def test_lease_that_is_ended_twice_is_released_once(cluster):
     assert len(cluster.changes) == 1
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_older_confirmation_does_not_make_a_mirror_staler(cluster):
     store = cluster.process()
     await store.map("m", int).set("k", 1)
@@ -125,7 +124,7 @@ async def test_older_confirmation_does_not_make_a_mirror_staler(cluster):
     await mirror.aclose()
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_mirror_checks_its_history_by_the_newest_write(cluster):
     """A restore takes the newest write away first."""
     store = cluster.process()
@@ -138,7 +137,7 @@ async def test_mirror_checks_its_history_by_the_newest_write(cluster):
 
 
 @pytest.mark.parametrize("kind", ["take", "join", "claim", "double barrier"])
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_block_cannot_be_entered_twice_at_once_but_again_later(cluster, kind):
     store = cluster.process()
     for _ in range(3):
@@ -155,7 +154,7 @@ async def test_block_cannot_be_entered_twice_at_once_but_again_later(cluster, ki
                 await asyncio.wait_for(block.__aenter__(), 5)
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_result_of_holding_cannot_be_entered_again(cluster):
     lock = cluster.process().lock("x")
     assert await lock.acquire()
@@ -165,7 +164,7 @@ async def test_result_of_holding_cannot_be_entered_again(cluster):
         await held.__aenter__()
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_second_stop_does_not_extend_the_grace_period(cluster):
     queue, now = cluster.process().queue("x"), asyncio.get_running_loop().time
     await queue.put("")
@@ -176,7 +175,7 @@ async def test_second_stop_does_not_extend_the_grace_period(cluster):
     assert now() - began < 11
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_runners_of_two_rules_register_each_only_once(cluster):
     async def run(seconds):
         async for _ in cluster.process().schedule("x", every=seconds):
@@ -194,7 +193,7 @@ async def test_runners_of_two_rules_register_each_only_once(cluster):
     assert len(records) == 1
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_refusals_of_a_full_store_are_logged_once_in_a_period(cluster, caplog):
     for _ in range(int(1.5 * housekeeping.QUOTA_LOG_SECONDS)):
         cluster.state.quota_refusal = "the store is full"

@@ -4,17 +4,16 @@ import asyncio
 
 import pytest
 
-from clusterconsensus import NoMasterError, NotAppliedError
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store import InvalidOperationError, LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.caller.key_store import CLOSE_SECONDS
 from clusterconsensus.store.model.operations import RevokeLease
-from tests.store.virtual import at_levels, hold, only_at_levels, started
+from tests.store.virtual import hold, in_virtual_time, started
 
 
 @pytest.mark.essential
 @pytest.mark.parametrize("ttl", [1, 10])
-@at_levels(3, 4)
+@in_virtual_time
 async def test_lock_survives_an_outage_of_two_thirds_of_its_ttl(cluster, ttl):
     store = cluster.process()
     for percent in range(0, 52, 3):
@@ -27,7 +26,7 @@ async def test_lock_survives_an_outage_of_two_thirds_of_its_ttl(cluster, ttl):
             assert lock.held
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_holder_stops_before_its_lease_expires_despite_slow_responses(cluster):
     store = cluster.process()
     lease = await store.lease(10).start()
@@ -40,7 +39,7 @@ async def test_holder_stops_before_its_lease_expires_despite_slow_responses(clus
     assert (lease.alive, lease.was_lost, lease.seconds_left) == (False, True, 0)
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_revocation_reaches_only_its_holder_even_if_a_callback_fails(cluster):
     store = cluster.process()
     async with store.lease(8) as revoked, store.lease(8) as kept:
@@ -52,7 +51,7 @@ async def test_revocation_reaches_only_its_holder_even_if_a_callback_fails(clust
     assert not kept.was_lost
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_release_is_retried_after_an_outage(cluster):
     store = cluster.process()
     holder = await started(hold(store.lock("x", ttl=10)))
@@ -65,7 +64,7 @@ async def test_release_is_retried_after_an_outage(cluster):
     assert not cluster.state.leases
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_close_does_not_release_the_lock_of_a_block_that_still_runs(cluster):
     store, other = cluster.process(), cluster.process()
 
@@ -83,7 +82,7 @@ async def test_close_does_not_release_the_lock_of_a_block_that_still_runs(cluste
         await task
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_block_can_close_its_own_store(cluster):
     store = cluster.process()
     with pytest.raises(LeaseLostError, match="the store was closed"):
@@ -93,7 +92,7 @@ async def test_block_can_close_its_own_store(cluster):
     assert store.now() < 1
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_close_ends_during_an_outage(cluster):
     store = cluster.process()
     await store.lock("x", ttl=600).acquire()
@@ -102,7 +101,7 @@ async def test_close_ends_during_an_outage(cluster):
     assert not store.internals.tasks
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_misused_lease_is_rejected(cluster):
     store = cluster.process()
     with pytest.raises(LeaseNotFoundError, match="not started"):
@@ -119,7 +118,7 @@ async def test_misused_lease_is_rejected(cluster):
 
 
 @pytest.mark.essential
-@at_levels(3, 4)
+@in_virtual_time
 async def test_key_expires_after_its_latest_put_even_if_the_writer_has_closed(cluster):
     store, reader = cluster.process(), cluster.process()
     for key in "xy":
@@ -135,7 +134,7 @@ async def test_key_expires_after_its_latest_put_even_if_the_writer_has_closed(cl
 
 
 @pytest.mark.essential
-@at_levels(3, 4)
+@in_virtual_time
 async def test_counter_expires_after_its_first_addition(cluster):
     counter, sums = cluster.process().counter("x", ttl=5), []
     for _ in range(7):
@@ -144,7 +143,7 @@ async def test_counter_expires_after_its_first_addition(cluster):
     assert sums == [1, 2, 3, 1, 2, 3, 1]
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_group_member_rejoins_after_a_loss(cluster):
     store, group = cluster.process(), cluster.process().group("x")
     async with store.group("x", ttl=2).join("a"):
@@ -160,38 +159,8 @@ async def test_group_member_rejoins_after_a_loss(cluster):
     assert not cluster.state.leases
 
 
-@pytest.mark.parametrize("kind", ["lock", "entry"])
-@only_at_levels(3, reason="later levels use atomic operations")
-async def test_release_by_transactions_succeeds_although_its_last_step_fails(cluster, kind):
-    store, failures = cluster.process(), [NoMasterError("the master is being upgraded")]
-    deliver = store.change
-
-    async def change(request, *, timeout=None):
-        if isinstance(request, RevokeLease) and failures:
-            raise failures.pop()
-        return await deliver(request)
-
-    store.change = change
-    await store.queue("x").put("entry")
-    await hold(store.lock("x") if kind == "lock" else store.queue("x").take(), 0)
-    assert not failures
-    assert await store.lock("x").contenders() == []
-    assert await store.queue("x").size() == (kind == "lock")
-
-
-@only_at_levels(3, reason="later levels use atomic operations")
-async def test_addition_by_transactions_times_out_behind_a_slow_one(cluster):
-    store = cluster.process()
-    store.response_seconds = 30
-    slow = await started(store.counter("x").add())
-    with pytest.raises(NotAppliedError, match="timed out"):
-        await store.counter("x").add(timeout=1)
-    assert store.now() < 2
-    assert await slow == 1
-
-
 @pytest.mark.slow
-@at_levels(4)
+@in_virtual_time
 async def test_early_renewals_keep_a_grace_period_free_during_an_outage(cluster):
     store, reserve = cluster.process(), 2.75  # the defaults of the lock command
     async with store.lease(10) as lease:
@@ -203,7 +172,7 @@ async def test_early_renewals_keep_a_grace_period_free_during_an_outage(cluster)
                 assert lease.seconds_left > reserve
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_expired_lease_is_not_revived_by_a_late_renewal(cluster):
     store = cluster.process()
     lease = await store.lease(10).start()
@@ -221,7 +190,7 @@ async def test_expired_lease_is_not_revived_by_a_late_renewal(cluster):
 
 
 @pytest.mark.parametrize("seconds", [9.95, 15])
-@at_levels(4)
+@in_virtual_time
 async def test_lease_is_not_used_if_every_response_comes_too_late(cluster, seconds):
     store = cluster.process()
     store.response_seconds = seconds
@@ -231,7 +200,7 @@ async def test_lease_is_not_used_if_every_response_comes_too_late(cluster, secon
     assert not cluster.state.leases
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_close_ends_a_lease_that_is_being_granted(cluster):
     store = cluster.process()
     store.response_seconds = 0.5
@@ -242,7 +211,7 @@ async def test_close_ends_a_lease_that_is_being_granted(cluster):
     assert not cluster.state.leases
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_close_waits_for_a_cancelled_block_and_releases_its_lock(cluster):
     store = cluster.process()
 
@@ -260,7 +229,7 @@ async def test_close_waits_for_a_cancelled_block_and_releases_its_lock(cluster):
         await task
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_ended_lease_is_not_renewed_or_reported_as_lost(cluster):
     store = cluster.process()
     async with store.lease(10) as lease:
@@ -274,7 +243,7 @@ async def test_ended_lease_is_not_renewed_or_reported_as_lost(cluster):
 
 
 @pytest.mark.parametrize("stalls", [False, True])
-@at_levels(5)
+@in_virtual_time
 async def test_close_waits_for_releases_as_long_as_they_make_progress(cluster, stalls):
     async def one_at_a_time(change, **options):
         async with link:
@@ -290,7 +259,7 @@ async def test_close_waits_for_releases_as_long_as_they_make_progress(cluster, s
     assert (await store.range("lock/")).count == stalls
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_range_of_a_group_has_only_its_members(cluster):
     store = cluster.process()
     async with store.group("x").join("a"), store.group("xy").join("a"):

@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 
 async def in_group(work):
@@ -25,7 +25,7 @@ WRAPPERS = {
 
 @pytest.mark.parametrize("release_in_helper", [False, True])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
-@at_levels(4)
+@in_virtual_time
 async def test_only_the_caller_of_the_successful_helper_releases(
     cluster, wrapper, release_in_helper
 ):
@@ -50,7 +50,7 @@ async def test_only_the_caller_of_the_successful_helper_releases(
 
 
 @pytest.mark.parametrize("concurrent", [False, True])
-@at_levels(4)
+@in_virtual_time
 async def test_later_request_releases_although_another_request_failed(cluster, concurrent):
     lock = cluster.process().lock("x")
 
@@ -70,7 +70,7 @@ async def test_later_request_releases_although_another_request_failed(cluster, c
     assert await lock.contenders() == []
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_failed_task_cannot_release_a_hold_that_began_after_its_failure(cluster):
     lock = cluster.process().lock("x")
     other = await started(hold(cluster.process().lock("x")))

@@ -6,7 +6,7 @@ import contextvars
 import pytest
 
 from clusterconsensus.store import LeaseLostError, Lock
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 
 async def token_in_thread(lock, context=None):
@@ -36,7 +36,7 @@ async def end_block(store, held, ending):
 
 @pytest.mark.parametrize("ending", ["released", "lost", "timed out", "cancelled"])
 @pytest.mark.parametrize("acquire_in_helper", [False, True])
-@at_levels(4)
+@in_virtual_time
 async def test_former_holder_never_sees_its_successor(cluster, ending, acquire_in_helper):
     store = cluster.process()
     lock, former = store.lock("x"), []
@@ -67,7 +67,7 @@ async def test_former_holder_never_sees_its_successor(cluster, ending, acquire_i
     await lock.release()
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_release_during_a_cancellation_ends_the_inference_for_threads(cluster):
     lock = cluster.process().lock("x")
 
@@ -84,7 +84,7 @@ async def test_release_during_a_cancellation_ends_the_inference_for_threads(clus
         assert await token_in_thread(held) == held.token
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_views_of_a_semaphore_keep_their_own_tokens(cluster):
     semaphore, views = cluster.process().semaphore("x", 3), []
 
@@ -104,7 +104,7 @@ async def test_views_of_a_semaphore_keep_their_own_tokens(cluster):
 
 
 @pytest.mark.parametrize("through_view", [False, True])
-@at_levels(4)
+@in_virtual_time
 async def test_view_follows_a_block_that_releases_and_acquires_again(cluster, through_view):
     lock = cluster.process().lock("x")
     async with lock as held:
@@ -116,7 +116,7 @@ async def test_view_follows_a_block_that_releases_and_acquires_again(cluster, th
     assert await lock.contenders() == []
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_view_is_a_lock_that_can_be_used_again(cluster):
     async def fail(view):
         assert not await view.acquire(timeout=0)
@@ -135,7 +135,7 @@ async def test_view_is_a_lock_that_can_be_used_again(cluster):
     assert await view.contenders() == []
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_release_returns_after_its_timeout_and_continues(cluster):
     store = cluster.process()
     lock, began = store.lock("x", ttl=60), store.now()
@@ -147,7 +147,7 @@ async def test_release_returns_after_its_timeout_and_continues(cluster):
     await hold(cluster.process().lock("x", timeout=40), 0)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_wait_lost_times_out(cluster):
     async with cluster.process().lease(10) as lease:
         for timeout in (0, 30):
@@ -157,7 +157,7 @@ async def test_wait_lost_times_out(cluster):
         await lease.wait_lost(timeout=0)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_view_shows_a_later_acquisition_only_to_the_caller_that_made_it(cluster):
     store = cluster.process()
     lock = store.lock("x")

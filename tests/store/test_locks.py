@@ -8,15 +8,15 @@ import socket
 
 import pytest
 
-from clusterconsensus.feature_levels import FEATURE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_MEMBER_LEVEL
 from clusterconsensus.store import LeaseLostError
 from tests.store.memory import MemoryStore
-from tests.store.virtual import EPOCH, at_levels, hold, only_at_levels, started, stop
+from tests.store.virtual import EPOCH, hold, in_virtual_time, only_at_levels, started, stop
 
 
 @pytest.mark.essential
 @pytest.mark.parametrize("limit", [1, 3, 18, "readers"])
-@at_levels(3, 4)
+@in_virtual_time
 async def test_exactly_the_front_of_the_queue_holds_as_others_come_and_go(cluster, limit):
     rng, stores = random.Random(1), [cluster.process() for _ in range(3)]
     queue, inside = {}, set()
@@ -49,7 +49,7 @@ async def test_exactly_the_front_of_the_queue_holds_as_others_come_and_go(cluste
     await stop(*queue)
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_waiter_whose_key_is_deleted_joins_again(cluster):
     store = cluster.process()
     await store.put("lock/x/holder", "")
@@ -64,7 +64,7 @@ async def test_waiter_whose_key_is_deleted_joins_again(cluster):
     assert await waiter > 4
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_short_block_reports_that_its_key_was_deleted(cluster):
     store = cluster.process()
     with pytest.raises(LeaseLostError, match="key was deleted"):
@@ -72,7 +72,7 @@ async def test_short_block_reports_that_its_key_was_deleted(cluster):
             await store.delete(lock.key)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_holder_notices_a_deletion_that_was_compacted(cluster):
     store = cluster.process()
     kept, deleted = store.lock("kept"), store.lock("deleted")
@@ -108,7 +108,7 @@ def test_subtasks_and_threads_see_the_hold_but_cannot_release_it():
     asyncio.run(main())
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_subtask_sees_the_hold_of_its_own_parent(cluster):
     semaphore = cluster.process().semaphore("x", 2)
 
@@ -126,7 +126,7 @@ async def test_subtask_sees_the_hold_of_its_own_parent(cluster):
 
 
 @pytest.mark.parametrize("in_helper", [False, True])
-@at_levels(4)
+@in_virtual_time
 async def test_task_whose_acquire_failed_cannot_release(cluster, in_helper):
     lock = cluster.process().lock("x")
 
@@ -153,7 +153,7 @@ async def test_task_whose_acquire_failed_cannot_release(cluster, in_helper):
     assert await lock.contenders() == []
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_describe_names_the_process_and_when_it_began_to_hold(cluster):
     store = cluster.process()
     first = await started(hold(store.lock("x"), 20))
@@ -170,7 +170,7 @@ async def test_describe_names_the_process_and_when_it_began_to_hold(cluster):
     await stop(second)
 
 
-@only_at_levels(3, reason="the test upgrades the cluster")
+@only_at_levels(OLDEST_MEMBER_LEVEL, reason="the test upgrades the cluster")
 async def test_holders_and_waiters_continue_when_the_level_rises(cluster):
     store = cluster.process()
     tasks = [await started(hold(store.lock("x"), 15)) for _ in range(2)]
@@ -182,7 +182,7 @@ async def test_holders_and_waiters_continue_when_the_level_rises(cluster):
     assert not (await store.range()).kvs
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_burst_of_waiters_joins_in_bounded_waves(cluster, monkeypatch):
     monkeypatch.setattr("clusterconsensus.store.recipes.lock.MAX_JOINING", 4)
     store = cluster.process()

@@ -10,10 +10,10 @@ from clusterconsensus.store import CostLimitError, StaleWatchError, StoreState
 from clusterconsensus.store.model.operations import Range, SortOrder, SortTarget
 from clusterconsensus.store.recipes import map_replica
 from clusterconsensus.store.replicated import queries
-from tests.store.virtual import at_levels, lagging
+from tests.store.virtual import in_virtual_time, lagging
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_mirror_reports_an_outage_and_recovers_from_compaction(cluster):
     store, writer = lagging(cluster, 1000), cluster.process()
     values = writer.map("x", int)
@@ -39,7 +39,7 @@ async def test_mirror_reports_an_outage_and_recovers_from_compaction(cluster):
 
 @pytest.mark.essential
 @pytest.mark.parametrize("lag", [0, 0.002, 0.3, 1000])
-@at_levels(4)
+@in_virtual_time
 async def test_mirror_shows_a_real_revision_and_never_understates_staleness(cluster, lag):
     store, rng = lagging(cluster, lag), random.Random(1)
     values, history = cluster.process().map("x", int), [(1, 0, {})]
@@ -56,7 +56,7 @@ async def test_mirror_shows_a_real_revision_and_never_understates_staleness(clus
         assert mirror.staleness_seconds < 3.1
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_a_short_lived_key_does_not_survive_a_verification(cluster):
     store, values = lagging(cluster, 0.2), cluster.process().map("x", int)
     mirror, ask = await store.map("x", int).mirror(), store.ask_all
@@ -71,7 +71,7 @@ async def test_a_short_lived_key_does_not_survive_a_verification(cluster):
     assert await mirror.refresh() == {}
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_a_large_map_is_loaded_in_pages_of_one_revision(cluster, monkeypatch):
     monkeypatch.setattr(map_replica, "PAGE_KEYS", 10)
     store, values = cluster.process(), cluster.process().map("x", int)
@@ -92,7 +92,7 @@ async def test_a_large_map_is_loaded_in_pages_of_one_revision(cluster, monkeypat
     assert (await mirror.refresh())["c"] == 1
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_an_invalid_value_affects_only_its_key(cluster, caplog):
     store = cluster.process()
     await store.put("map/x/a", "1")
@@ -107,7 +107,7 @@ async def test_an_invalid_value_affects_only_its_key(cluster, caplog):
     assert (await mirror.refresh(), mirror.invalid_keys) == ({"a": 2, "c": 3}, set())
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_mirror_lifecycle(cluster):
     store = cluster.process()
     with pytest.raises(ValueError, match=r"at least 0\.1"):
@@ -129,7 +129,7 @@ async def test_mirror_lifecycle(cluster):
         mirror.get("a")
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_mirror_notices_older_values_at_a_later_revision(cluster):
     """That is how a store looks after a restore from a backup."""
     store = cluster.process()
@@ -145,7 +145,7 @@ async def test_mirror_notices_older_values_at_a_later_revision(cluster):
     assert mirror == {"a": 1}
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_mirror_is_not_confirmed_by_a_store_with_an_earlier_revision(cluster):
     values = cluster.process().map("x", int)
     await values.set("a", 1)
@@ -155,7 +155,7 @@ async def test_mirror_is_not_confirmed_by_a_store_with_an_earlier_revision(clust
     assert mirror.staleness_seconds >= 10
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_verification_and_refresh_examine_only_changed_keys(cluster, monkeypatch):
     values = lagging(cluster, 1000).map("x", int)
     for number in range(200):
@@ -176,7 +176,7 @@ async def test_verification_and_refresh_examine_only_changed_keys(cluster, monke
     assert 0 < len(examined) < 30
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_recent_writes_from_the_history_equal_those_of_a_scan(cluster):
     store, rng, indexed = cluster.process(), random.Random(2), 0
     for step in range(400):

@@ -6,7 +6,6 @@ import contextlib
 import pytest
 
 from clusterconsensus.calls.listings import display
-from clusterconsensus.feature_levels import ATOMIC_LEVEL, FEATURE_LEVEL
 from clusterconsensus.state import Context, hooks_of
 from clusterconsensus.store import InvalidOperationError, WaitTimeoutError
 from clusterconsensus.store.member.evictions import Evictions
@@ -15,12 +14,11 @@ from clusterconsensus.store.model.layout import waiter_name
 from clusterconsensus.store.model.schedule_record import runners_prefix
 from clusterconsensus.store.recipes.breaking import break_lock
 from tests.store.states import reloaded
-from tests.store.virtual import EPOCH, at_levels, inspector, started, stop
+from tests.store.virtual import EPOCH, in_virtual_time, inspector, started, stop
 from tests.support.names import LAYOUT_WORDS, SEEDS, byte_names, names
 
 pytestmark = [pytest.mark.search, pytest.mark.parametrize("seed", SEEDS)]
 
-LEVELS = (ATOMIC_LEVEL - 1, FEATURE_LEVEL)
 """Recipes use transactions at the first, and operations of their own at the second."""
 
 QUEUE_PARTS = {b"entries", b"claims", b"tries", b"dead"}
@@ -61,7 +59,7 @@ async def fail(queue):
 
 @pytest.mark.sample(1, "seed")
 @pytest.mark.parametrize("kind", LOCKS)
-@at_levels(*LEVELS)
+@in_virtual_time
 async def test_locks_exclude_only_their_own_name(cluster, seed, kind):
     store, every = cluster.process(), byte_names(seed)
     holders = [LOCKS[kind](store, name) for name in every]
@@ -87,7 +85,7 @@ async def test_locks_exclude_only_their_own_name(cluster, seed, kind):
 
 
 @pytest.mark.slow
-@at_levels(*LEVELS)
+@in_virtual_time
 async def test_long_wait_queues_do_not_count_the_waiters_of_other_names(cluster, seed):
     """A member indexes these, and again when it loads a snapshot."""
     store, every = cluster.process(), sorted(byte_names(seed), key=len, reverse=True)
@@ -102,7 +100,7 @@ async def test_long_wait_queues_do_not_count_the_waiters_of_other_names(cluster,
 
 
 @pytest.mark.sample(1, "seed")
-@at_levels(*LEVELS)
+@in_virtual_time
 async def test_elections_report_only_their_own_leader(cluster, seed):
     store, every = cluster.process(), byte_names(seed)
     for name in every:
@@ -114,7 +112,7 @@ async def test_elections_report_only_their_own_leader(cluster, seed):
     assert [await store.election(name).leader() for name in every] == every
 
 
-@at_levels(*LEVELS)
+@in_virtual_time
 async def test_counters_are_separate(cluster, seed):
     store = cluster.process()
     counters = [store.counter(name, ttl=500) for name in byte_names(seed)]
@@ -127,7 +125,7 @@ async def test_counters_are_separate(cluster, seed):
 
 
 @pytest.mark.slow
-@at_levels(*LEVELS)
+@in_virtual_time
 async def test_queues_deliver_only_their_own_entries(cluster, seed):
     store = cluster.process()
     queues = {name: store.queue(name, max_tries=1, ttl=1000) for name in queue_names(seed)}
@@ -156,7 +154,7 @@ async def test_queues_deliver_only_their_own_entries(cluster, seed):
 
 
 @pytest.mark.slow
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_clearing_a_queue_leaves_the_others(cluster, seed):
     store = cluster.process()
     queues = [store.queue(name, max_tries=1) for name in queue_names(seed)]
@@ -170,7 +168,7 @@ async def test_clearing_a_queue_leaves_the_others(cluster, seed):
 
 
 @pytest.mark.sample(1, "seed")
-@at_levels(*LEVELS)
+@in_virtual_time
 async def test_idle_consumers_are_woken_by_their_own_queue(cluster, seed):
     async def wait(name):
         async with cluster.process().queue(name, ttl=1000).take() as entry:
@@ -183,7 +181,7 @@ async def test_idle_consumers_are_woken_by_their_own_queue(cluster, seed):
         assert await asyncio.wait_for(tasks[name], 0.5) == name
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_names_that_reach_into_another_queue_or_cache_are_refused(cluster, seed):
     store = cluster.process()
     for name in queue_names(seed)[::4]:
@@ -199,7 +197,7 @@ async def test_names_that_reach_into_another_queue_or_cache_are_refused(cluster,
             )
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_caches_keep_and_evict_only_their_own_entries(cluster, seed, caplog):
     store, every = cluster.process(), byte_names(seed)
     caches = {name: store.cache(name, max_entries=len(every), max_bytes=2**20) for name in every}
@@ -221,7 +219,7 @@ async def test_caches_keep_and_evict_only_their_own_entries(cluster, seed, caplo
 
 
 @pytest.mark.slow
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_schedules_claim_each_tick_separately(cluster, seed):
     async def run(name):
         async for tick in store.schedule(name, every=60, ttl=1000):
@@ -241,7 +239,7 @@ async def test_schedules_claim_each_tick_separately(cluster, seed):
 
 
 @pytest.mark.essential
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_clock_reset_keeps_the_delays_and_running_jobs_of_all_names(cluster, seed):
     async def run(name):
         async with store.schedule(name, every=60, ttl=1000).claim() as tick:
@@ -280,7 +278,7 @@ def pairs(seed):
 
 
 @pytest.mark.sample(1, "seed")
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_maps_contain_exactly_the_keys_below_their_name(cluster, seed):
     store, contents = cluster.process(), {}
     mirrors = {name: await store.map(name, int).mirror().refresh() for name in names(seed)}
@@ -302,7 +300,7 @@ async def test_maps_contain_exactly_the_keys_below_their_name(cluster, seed):
 
 
 @pytest.mark.sample(1, "seed")
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_groups_contain_exactly_the_members_below_their_name(cluster, seed):
     store = cluster.process()
     unique = {f"{name}/{member}": (name, member) for name, member in pairs(seed)}
@@ -316,7 +314,7 @@ async def test_groups_contain_exactly_the_members_below_their_name(cluster, seed
                 assert await store.group(name).members() == await anext(changes) == expected
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_barriers_block_only_their_own_waiters(cluster, seed):
     store = cluster.process()
     barriers = [store.barrier(name) for name in byte_names(seed)]
@@ -331,7 +329,7 @@ async def test_barriers_block_only_their_own_waiters(cluster, seed):
         await asyncio.wait_for(task, 1)
 
 
-@at_levels(FEATURE_LEVEL)
+@in_virtual_time
 async def test_double_barriers_count_only_their_own_parties(cluster, seed):
     async def party(barrier, name):
         async with store.double_barrier(barrier, 2, name, ttl=1000):

@@ -5,19 +5,16 @@ A new operation, or a new field, fails these tests until ``OPERATIONS`` or ``RES
 
 import asyncio
 import contextlib
-import random
 import typing
-from unittest.mock import Mock
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from clusterconsensus.errors import DeniedError
-from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL, OLDEST_MEMBER_LEVEL
 from clusterconsensus.state import hooks_of
 from clusterconsensus.store import StoreCodec, StoreState, line, wire
-from clusterconsensus.store.caller.fallback import Fallback
 from clusterconsensus.store.member.json_results import encode_json
 from clusterconsensus.store.model import operations as op
 from clusterconsensus.store.model.atomic_operations import RESULT_TYPES, AtomicChange
@@ -215,11 +212,11 @@ def test_comparison_of_a_value_or_a_range_needs_read(target, range_end):
 
 
 @each_of(CHANGES)
-def test_change_is_admitted_from_the_level_of_its_row(kind):
+def test_change_is_admitted_at_served_levels_from_that_of_its_row(kind):
     admit = hooks_of(StoreState()).admit
     for level in range(OLDEST_LEVEL, FEATURE_LEVEL + 1):
-        is_new = level < row_of(kind).level
-        with pytest.raises(UnsupportedOperationError) if is_new else contextlib.nullcontext():
+        is_refused = level < max(row_of(kind).level, OLDEST_MEMBER_LEVEL)
+        with pytest.raises(UnsupportedOperationError) if is_refused else contextlib.nullcontext():
             admit(valid(kind), level)
 
 
@@ -241,16 +238,6 @@ def test_every_field_of_an_atomic_operation_has_a_limit(kind):
         if field.type in excessive:
             with pytest.raises(InvalidOperationError):
                 check(replace(valid(kind), **{field.name: excessive[field.type]}))
-
-
-@each_of(ATOMIC)
-def test_atomic_operation_has_a_substitute_for_older_clusters_or_is_refused(kind):
-    async def refuse(*_):
-        raise UnsupportedOperationError("the substitute has begun")
-
-    fallback = Fallback(refuse, refuse, refuse, Mock(return_value=1.0), random.Random(1), {})
-    with pytest.raises(UnsupportedOperationError):
-        asyncio.run(fallback.perform(valid(kind)))
 
 
 def named(result):

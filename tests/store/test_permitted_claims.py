@@ -14,7 +14,7 @@ from clusterconsensus.store.recipes.schedule import loops_of
 from clusterconsensus.store.running import loops
 from clusterconsensus.store.running.executor import Executor
 from clusterconsensus.store.running.permit import Permit
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ async def consuming(queue, permit, job, seats=None):
     await stop(running)
 
 
-@at_levels(9)
+@in_virtual_time
 @pytest.mark.parametrize("finishes", [False, True])
 async def test_queues_take_turns_and_leave_other_entries_unclaimed(cluster, permit, finishes):
     async def job(entry):
@@ -54,7 +54,7 @@ async def test_queues_take_turns_and_leave_other_entries_unclaimed(cluster, perm
     assert len(cluster.changes) == 2 + 5 + 6  # puts, separate claims and acknowledgements
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_job_that_continues_after_finish_leaves_the_next_entry_to_others(cluster, permit):
     async def job(entry):
         await queue.finish(entry, "key", "", revision=0)
@@ -67,7 +67,7 @@ async def test_job_that_continues_after_finish_leaves_the_next_entry_to_others(c
         assert states == ["waiting"]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_idle_loop_costs_nothing_and_starts_a_delayed_entry_on_time(cluster, permit):
     async def job(entry):
         starts.append(store.now() - began)
@@ -85,7 +85,7 @@ async def test_idle_loop_costs_nothing_and_starts_a_delayed_entry_on_time(cluste
     assert starts == pytest.approx([2, 2], abs=0.1)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_loop_claims_only_with_a_slot_and_returns_it_before_the_job(cluster, permit):
     async def job(entry):
         held.append(set(slots))
@@ -106,7 +106,7 @@ async def test_loop_claims_only_with_a_slot_and_returns_it_before_the_job(cluste
         assert held == [set()]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_consumer_without_a_lease_reports_an_outage(cluster, permit):
     store = cluster.process()
     queue, store.ask_all = store.queue("q"), Mock(side_effect=ReadFailedError("outage"))
@@ -115,7 +115,7 @@ async def test_consumer_without_a_lease_reports_an_outage(cluster, permit):
         await hold(queue.take())
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_ticks_and_entries_wait_for_each_other(cluster, permit):
     async def job(work):
         order.append((type(work).__name__, round(store.now())))
@@ -135,7 +135,7 @@ async def test_ticks_and_entries_wait_for_each_other(cluster, permit):
     assert order == [("Entry", 8), ("Tick", 10), ("Tick", 12), ("Entry", 14)]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_schedule_keeps_the_permit_while_the_thread_of_its_failed_job_runs(
     cluster, permit, monkeypatch
 ):
@@ -166,7 +166,7 @@ async def test_schedule_keeps_the_permit_while_the_thread_of_its_failed_job_runs
     assert starts == [5]
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_loop_releases_the_permit_while_it_pauses_after_a_refused_claim(
     cluster, permit, monkeypatch
 ):

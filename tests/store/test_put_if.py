@@ -1,21 +1,15 @@
-"""The conditional put, as an atomic operation and in the fallback for older clusters."""
+"""The conditional put."""
 
 import asyncio
-from typing import get_args
 
 import pytest
 
 from clusterconsensus.store import InvalidOperationError
-from clusterconsensus.store.model.atomic_operations import OPERATION_LEVELS, AtomicChange
-from tests.store.virtual import at_levels
-
-
-def test_every_atomic_operation_has_a_level():
-    assert set(OPERATION_LEVELS) == set(get_args(AtomicChange))
+from tests.store.virtual import in_virtual_time
 
 
 @pytest.mark.parametrize("ttl", [None, 60])
-@at_levels(3, 5, 6)
+@in_virtual_time
 async def test_only_one_of_concurrent_puts_succeeds(cluster, ttl):
     store, revision = cluster.process(), 0
     for _ in range(2):
@@ -26,7 +20,7 @@ async def test_only_one_of_concurrent_puts_succeeds(cluster, ttl):
         assert (entry.mod_revision, int(entry.value)) == (revision, results.index(revision))
 
 
-@at_levels(3, 5, 6)
+@in_virtual_time
 async def test_failed_put_keeps_the_expiry_and_leaves_no_lease(cluster):
     store = cluster.process()
     revision = await store.put_if("k", "first", revision=0, ttl=5)
@@ -36,7 +30,7 @@ async def test_failed_put_keeps_the_expiry_and_leaves_no_lease(cluster):
     assert [kv.value for kv in (await store.range()).kvs] == [b"first"]
 
 
-@at_levels(6)
+@in_virtual_time
 async def test_put_replaces_the_lease_and_refuses_a_bad_revision(cluster):
     store = cluster.process()
     revision = await store.put_if("k", "v", revision=0, ttl=5)

@@ -9,7 +9,7 @@ from clusterconsensus.store.model.layout import QueueKeys
 from clusterconsensus.store.model.limits import MAX_OPERATIONS
 from clusterconsensus.store.recipes.queue_checks import QueueChecks
 from tests.store.client.rig import simulate
-from tests.store.virtual import at_levels, hold, stop
+from tests.store.virtual import hold, in_virtual_time, stop
 
 TAKEOVER_SECONDS = 1.35
 """The documented 1.25 seconds, and the time of the requests."""
@@ -66,7 +66,7 @@ def test_message_costs_few_requests_with_ten_workers_and_forty_queues():
 
 @pytest.mark.parametrize("quiet_seconds", [0.2, 1.0, 14.6, 60.95])
 @pytest.mark.parametrize("count", [3, 9])
-@at_levels(3, 4, 5)
+@in_virtual_time
 async def test_only_the_neglected_queue_is_taken_over_in_time(cluster, count, quiet_seconds):
     frozen = await frozen_consumers(cluster, count)
     live = await waiting(cluster.process(), count)
@@ -77,7 +77,7 @@ async def test_only_the_neglected_queue_is_taken_over_in_time(cluster, count, qu
     await stop(*frozen, *live)
 
 
-@at_levels(4, 5)
+@in_virtual_time
 async def test_delayed_entry_of_one_of_many_queues_is_taken_over_when_it_is_due(cluster):
     frozen = await frozen_consumers(cluster, 9)
     live = await waiting(cluster.process(), 9)
@@ -109,7 +109,7 @@ def test_more_queues_than_fit_into_one_read_are_taken_over_in_time(legacy):
     simulate(main)
 
 
-@at_levels(4, 5)
+@in_virtual_time
 async def test_quiet_queues_cost_no_request_while_another_queue_is_busy(cluster):
     tasks = await waiting(cluster.process(), 9) + await waiting(cluster.process(), 9)
     cluster.reset_counts()
@@ -124,7 +124,7 @@ async def test_quiet_queues_cost_no_request_while_another_queue_is_busy(cluster)
     await stop(*tasks)
 
 
-@at_levels(4, 5)
+@in_virtual_time
 async def test_short_waits_cost_no_check_and_leave_no_task(cluster):
     first = await waiting(cluster.process(), 2)
     store = cluster.process()
@@ -139,7 +139,7 @@ async def test_short_waits_cost_no_check_and_leave_no_task(cluster):
     await stop(*first)
 
 
-@at_levels(4, 5)
+@in_virtual_time
 async def test_consumers_that_come_and_go_do_not_postpone_the_check_of_another(cluster):
     frozen = await frozen_consumers(cluster, 2)
     store = cluster.process()
@@ -152,7 +152,7 @@ async def test_consumers_that_come_and_go_do_not_postpone_the_check_of_another(c
     await stop(*frozen, leaving)
 
 
-@at_levels(4, 5)
+@in_virtual_time
 async def test_queue_that_cannot_be_read_fails_only_its_own_consumer(cluster):
     async def refuse_first_queue(ranges, **options):
         if any(each.key.startswith(b"queue/q0/") for each in ranges):
@@ -171,7 +171,7 @@ async def test_queue_that_cannot_be_read_fails_only_its_own_consumer(cluster):
     await stop(*frozen, *live)
 
 
-@at_levels(4, 5)
+@in_virtual_time
 async def test_check_that_began_in_an_outage_ends_after_it(cluster):
     frozen = await frozen_consumers(cluster, 9)
     store = cluster.process()
@@ -185,7 +185,7 @@ async def test_check_that_began_in_an_outage_ends_after_it(cluster):
     await stop(*frozen, *live)
 
 
-@at_levels(4, 5)
+@in_virtual_time
 async def test_closing_the_store_does_not_wait_for_the_next_check(cluster):
     first = await waiting(cluster.process(), 9)
     store = cluster.process()
@@ -196,7 +196,7 @@ async def test_closing_the_store_does_not_wait_for_the_next_check(cluster):
     await stop(*first)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_check_reads_the_ends_of_a_queue_without_their_values(cluster):
     store = cluster.process()
     for _ in range(3):

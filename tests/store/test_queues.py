@@ -7,11 +7,11 @@ import pytest
 
 from clusterconsensus.store import LeaseLostError, WaitTimeoutError
 from clusterconsensus.store.model.operations import SetQuota
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 
 @pytest.mark.essential
-@at_levels(3, 4)
+@in_virtual_time
 async def test_delayed_entries_are_delivered_when_they_are_due(cluster):
     times, queue = {}, cluster.process().queue("x")
 
@@ -29,7 +29,7 @@ async def test_delayed_entries_are_delivered_when_they_are_due(cluster):
     assert len(cluster.state.space.keys) == 0
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_backoff_doubles_up_to_its_limit(cluster):
     store, times = cluster.process(), []
     queue = store.queue("x", backoff=2, max_backoff=10)
@@ -45,7 +45,7 @@ async def test_backoff_doubles_up_to_its_limit(cluster):
     assert await queue.dead() == [b"bad"]
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_abandoned_delivery_is_not_counted(cluster):
     queue, tries = cluster.process().queue("x", max_tries=3), []
     await queue.put("bad")
@@ -58,7 +58,7 @@ async def test_abandoned_delivery_is_not_counted(cluster):
     assert tries == [1, 1, 2, 2, 2, 3]
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_dead_idle_consumers_do_not_block_the_queue(cluster):
     *dead, live = (cluster.process() for _ in range(4))
     tasks = [await started(hold(store.queue("x").take(), 0)) for store in (*dead, live)]
@@ -72,7 +72,7 @@ async def test_dead_idle_consumers_do_not_block_the_queue(cluster):
 
 @pytest.mark.parametrize("quiet_seconds", [1.5, 4.3, 12.7, 61.0, 200.2])
 @pytest.mark.parametrize("cause", ["put", "delay", "return", "second put"])
-@at_levels(3, 4, 5)
+@in_virtual_time
 async def test_dead_consumer_is_replaced_in_time_after_a_quiet_period(
     cluster, cause, quiet_seconds
 ):
@@ -102,7 +102,7 @@ async def test_dead_consumer_is_replaced_in_time_after_a_quiet_period(
     await stop(*tasks)
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_former_consumer_cannot_acknowledge_the_claim_of_another(cluster):
     store = cluster.process()
     queue = store.queue("x")
@@ -120,7 +120,7 @@ async def test_former_consumer_cannot_acknowledge_the_claim_of_another(cluster):
 
 
 @pytest.mark.slow
-@at_levels(4)
+@in_virtual_time
 async def test_thousand_idle_consumers_each_get_one_entry(cluster):
     queue, seen = cluster.process().queue("x"), []
 
@@ -134,7 +134,7 @@ async def test_thousand_idle_consumers_each_get_one_entry(cluster):
     assert sorted(seen) == list(range(1000))
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_full_store_can_be_drained(cluster):
     store = cluster.process()
     await store.queue("x").put("entry")
@@ -145,7 +145,7 @@ async def test_full_store_can_be_drained(cluster):
 
 
 @pytest.mark.slow
-@at_levels(3, 4)
+@in_virtual_time
 async def test_run_outlasts_an_outage_and_reports_it_once(cluster, caplog):
     store, entries = cluster.process(), asyncio.Queue()
     consumer = asyncio.create_task(store.queue("x").run(entries.put))
@@ -160,7 +160,7 @@ async def test_run_outlasts_an_outage_and_reports_it_once(cluster, caplog):
 
 
 @pytest.mark.parametrize("priority", [0, 100])
-@at_levels(3, 4)
+@in_virtual_time
 async def test_claim_of_a_deleted_entry_does_not_hide_new_entries(cluster, priority):
     async def consume(store):
         async with store.queue("x").take() as entry:

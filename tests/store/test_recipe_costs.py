@@ -10,7 +10,7 @@ import pytest
 from clusterconsensus.store.model.atomic_operations import RenewLeases
 from clusterconsensus.store.model.layout import QueueKeys
 from clusterconsensus.store.model.operations import Put
-from tests.store.virtual import at_levels, hold, only_at_levels, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 competitors = pytest.mark.parametrize("kind", ["tasks", "processes"])
 
@@ -22,19 +22,13 @@ def stores(cluster, kind, count):
 
 
 @competitors
-@at_levels(4)
+@in_virtual_time
 async def test_addition_costs_one_change(cluster, kind):
     await asyncio.gather(*(store.counter("x").add() for store in stores(cluster, kind, 200)))
     assert (len(cluster.changes), cluster.reads) == (200, 0)
 
 
-@only_at_levels(3, reason="later levels use atomic operations")
-async def test_tasks_do_not_compete_for_a_counter_in_the_fallback(cluster):
-    await asyncio.gather(*(store.counter("x").add() for store in stores(cluster, "tasks", 50)))
-    assert len(cluster.changes) == 50
-
-
-@at_levels(4)
+@in_virtual_time
 async def test_uncontended_cycle_costs_two_changes_and_nothing_else(cluster):
     store = cluster.process()
     await store.queue("x").put("entry")
@@ -48,7 +42,7 @@ async def test_uncontended_cycle_costs_two_changes_and_nothing_else(cluster):
 @pytest.mark.slow
 @competitors
 @pytest.mark.parametrize("limit", [1, 3])
-@at_levels(4)
+@in_virtual_time
 async def test_release_wakes_a_bounded_number_of_waiters(cluster, kind, limit):
     first = await started(hold(cluster.process().semaphore("x", limit, ttl=600)))
     waiting = stores(cluster, kind, 100)
@@ -64,7 +58,7 @@ async def test_release_wakes_a_bounded_number_of_waiters(cluster, kind, limit):
 
 @pytest.mark.slow
 @competitors
-@at_levels(4)
+@in_virtual_time
 async def test_entry_costs_four_changes_with_many_idle_consumers(cluster, kind):
     async def consume(store):
         while True:
@@ -84,7 +78,7 @@ async def test_entry_costs_four_changes_with_many_idle_consumers(cluster, kind):
     await stop(*tasks)
 
 
-@at_levels(4, 5)
+@in_virtual_time
 async def test_idle_consumers_of_a_quiet_queue_do_not_poll(cluster):
     tasks = [await started(hold(cluster.process().queue("x").take())) for _ in range(12)]
     await asyncio.sleep(2)
@@ -94,7 +88,7 @@ async def test_idle_consumers_of_a_quiet_queue_do_not_poll(cluster):
     await stop(*tasks)
 
 
-@at_levels(4, 5)
+@in_virtual_time
 async def test_consumer_that_waits_behind_others_rarely_watches_a_busy_queue(cluster):
     waiter = await started(hold(cluster.process().queue("x", ttl=600).take()))
     behind = cluster.process()
@@ -112,7 +106,7 @@ async def test_consumer_that_waits_behind_others_rarely_watches_a_busy_queue(clu
 
 
 @pytest.mark.slow
-@at_levels(4)
+@in_virtual_time
 async def test_thousand_leases_are_renewed_in_one_change(cluster):
     store = cluster.process()
     leases = await asyncio.gather(*(store.lease(4).start() for _ in range(1000)))
@@ -123,7 +117,7 @@ async def test_thousand_leases_are_renewed_in_one_change(cluster):
 
 
 @pytest.mark.parametrize("ttl", [2, 7, 30])
-@at_levels(5)
+@in_virtual_time
 async def test_processes_of_a_host_renew_together_and_never_later(cluster, ttl):
     leases, interval, renewals = [], ttl / 4, defaultdict(list)
     apply, clock = cluster.apply, asyncio.get_running_loop().time
@@ -147,7 +141,7 @@ async def test_processes_of_a_host_renew_together_and_never_later(cluster, ttl):
     assert all(lease.alive for lease in leases)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_refreshed_key_keeps_one_lease(cluster):
     store = cluster.process()
     async with store.lease(10) as lease:
@@ -158,7 +152,7 @@ async def test_refreshed_key_keeps_one_lease(cluster):
 
 
 @pytest.mark.slow
-@at_levels(3, 4)
+@in_virtual_time
 async def test_release_of_a_large_semaphore_does_not_make_every_process_read(cluster):
     async def enter(number):
         async with cluster.process().semaphore("x", 20, ttl=600):

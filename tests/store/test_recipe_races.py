@@ -12,7 +12,7 @@ from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.recipes.breaking import break_lock
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard
 from clusterconsensus.store.recipes.map_replica import MapReplica
-from tests.store.virtual import at_levels, hold, lagging, started, stop
+from tests.store.virtual import hold, in_virtual_time, lagging, started, stop
 
 
 def failing_watches(cluster, kind=CompactedError):
@@ -54,7 +54,7 @@ async def newest(store, prefix):
 # -- locks
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_holder_notices_that_its_key_was_deleted_and_put_again(cluster):
     store = failing_watches(cluster)
     holder = await started(hold(store.lock("x"), 5))
@@ -63,7 +63,7 @@ async def test_holder_notices_that_its_key_was_deleted_and_put_again(cluster):
         await holder
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_waiter_whose_key_was_put_again_does_not_use_its_old_position(cluster):
     store, other = cluster.process(), cluster.process()
     first = await started(hold(other.lock("x")))
@@ -76,7 +76,7 @@ async def test_waiter_whose_key_was_put_again_does_not_use_its_old_position(clus
     assert not await waiter
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_waiter_keeps_its_position_when_local_reads_are_stale(cluster):
     for store in (cluster.process(), failing_watches(cluster)):
 
@@ -91,7 +91,7 @@ async def test_waiter_keeps_its_position_when_local_reads_are_stale(cluster):
         await first
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_waiter_whose_lease_expires_joins_again(cluster):
     store = cluster.process()
     first = await started(hold(cluster.process().lock("x"), 5))
@@ -101,7 +101,7 @@ async def test_waiter_whose_lease_expires_joins_again(cluster):
     await first
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_block_does_not_begin_after_its_lease_has_run_out_or_ended(cluster):
     store = cluster.process()
     lock, lease = store.lock("x"), await store.lease(10).start()
@@ -116,7 +116,7 @@ async def test_block_does_not_begin_after_its_lease_has_run_out_or_ended(cluster
 
 
 @pytest.mark.parametrize("error", [ValueError, asyncio.CancelledError])
-@at_levels(4)
+@in_virtual_time
 async def test_loss_does_not_hide_the_error_of_the_block(cluster, error):
     store = cluster.process()
 
@@ -131,7 +131,7 @@ async def test_loss_does_not_hide_the_error_of_the_block(cluster, error):
             await work(seconds)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_lease_that_expires_during_the_release_is_not_a_loss(cluster):
     store, other = cluster.process(), cluster.process()
     async with store.lock("x") as lock:
@@ -145,7 +145,7 @@ async def test_lease_that_expires_during_the_release_is_not_a_loss(cluster):
     assert not cluster.state.leases
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_breaking_spares_a_later_holder_with_the_same_key(cluster):
     store = cluster.process()
     await store.put("lock/x/1", "holder")
@@ -158,7 +158,7 @@ async def test_breaking_spares_a_later_holder_with_the_same_key(cluster):
 # -- queues and schedules
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_dead_letter_is_revived_once(cluster):
     store = cluster.process()
     queue = store.queue("q")
@@ -168,7 +168,7 @@ async def test_dead_letter_is_revived_once(cluster):
     assert await queue.size() == 1
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_runner_whose_key_is_deleted_does_not_claim_next_to_another(cluster):
     store, other = cluster.process(), cluster.process()
     schedule = store.schedule("s", every=5, ttl=7)
@@ -186,7 +186,7 @@ async def test_runner_whose_key_is_deleted_does_not_claim_next_to_another(cluste
         await hold(schedule.claim(timeout=8), 0)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_tick_has_the_token_of_its_runners_current_key(cluster):
     store = lagging(cluster, 1000)
     schedule = store.schedule("s", every=5)
@@ -200,7 +200,7 @@ async def test_tick_has_the_token_of_its_runners_current_key(cluster):
         assert tick.token == (await store.entry(key())).create_revision
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_claim_of_an_idle_consumer_does_not_count_as_a_renewal(cluster):
     store = cluster.process()
     await store.queue("q").put("v", delay=5)
@@ -210,7 +210,7 @@ async def test_claim_of_an_idle_consumer_does_not_count_as_a_renewal(cluster):
         assert store.now() + lease.seconds_left < began + 100
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_runner_does_not_claim_a_tick_whose_record_has_changed(cluster):
     store, taken = cluster.process(), []
     schedule = store.schedule("s", every=5)
@@ -229,7 +229,7 @@ async def test_runner_does_not_claim_a_tick_whose_record_has_changed(cluster):
 # -- barriers
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_waiter_passes_a_barrier_that_was_down_while_its_watch_failed(cluster):
     barrier = failing_watches(cluster).barrier("b")
     await barrier.raise_()
@@ -239,7 +239,7 @@ async def test_waiter_passes_a_barrier_that_was_down_while_its_watch_failed(clus
     assert await waiter is None
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_permanent_error_of_a_watch_ends_the_wait(cluster):
     barrier = failing_watches(cluster, DeniedError).barrier("b")
     await barrier.raise_()
@@ -247,7 +247,7 @@ async def test_permanent_error_of_a_watch_ends_the_wait(cluster):
         await barrier.wait(timeout=5)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_slow_party_does_not_end_the_next_round(cluster):
     store, other = cluster.process(), cluster.process()
     next_round = other.double_barrier("b", 1, "other")
@@ -259,7 +259,7 @@ async def test_slow_party_does_not_end_the_next_round(cluster):
 # -- mirrors
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_late_events_do_not_take_a_mirror_back(cluster):
     values = lagging(cluster, 0.2).map("m", int)
     mirror = await values.mirror()
@@ -270,7 +270,7 @@ async def test_late_events_do_not_take_a_mirror_back(cluster):
     assert mirror["k"] == 2
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_mirror_is_confirmed_only_when_it_reaches_the_verified_revision(cluster):
     store = lagging(cluster, 1)
     for key in ("m/a", "m/b"):
@@ -288,7 +288,7 @@ async def test_mirror_is_confirmed_only_when_it_reaches_the_verified_revision(cl
     await stop(watching)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_healthy_mirror_stays_within_a_short_staleness_limit(cluster):
     mirror = await cluster.process().map("m", int).mirror(max_staleness_seconds=0.2)
     for _ in range(20):
@@ -309,7 +309,7 @@ def after_next_read(store, interfere):
     store.ask_all = ask_all
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_mirror_and_map_watch_miss_no_change_after_their_first_read(cluster):
     store = cluster.process()
     values = store.map("m", int)
@@ -323,7 +323,7 @@ async def test_mirror_and_map_watch_miss_no_change_after_their_first_read(cluste
     assert dict(mirror) == {"a": 1, "b": 2, "c": 3}
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_group_watch_misses_no_change_after_its_first_read(cluster):
     store = cluster.process()
     after_next_read(store, lambda: store.put("group/g/a", ""))

@@ -16,10 +16,10 @@ from clusterconsensus.store.recipes import holders
 from clusterconsensus.store.recipes.map_replica import Absent
 from clusterconsensus.store.recipes.tick_claimer import UnfinishedTicks, unfinished
 from clusterconsensus.testing import TemporaryStore
-from tests.store.virtual import EPOCH, at_levels, hold, lagging, started, stop
+from tests.store.virtual import EPOCH, hold, in_virtual_time, lagging, started, stop
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_block_can_be_entered_again_after_a_timeout(cluster):
     store = cluster.process()
     take, claim = store.queue("q").take(timeout=0), store.schedule("s", every=5).claim(timeout=0)
@@ -33,7 +33,7 @@ async def test_block_can_be_entered_again_after_a_timeout(cluster):
         await hold(block, 0)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_party_that_rejoins_as_the_last_one_begins_the_round(cluster):
     first, second = cluster.process(), cluster.process()
     waiting = await started(hold(first.double_barrier("b", 2, "first", ttl=2), 0))
@@ -45,7 +45,7 @@ async def test_party_that_rejoins_as_the_last_one_begins_the_round(cluster):
     await asyncio.wait_for(asyncio.gather(waiting, other), 0.5)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_member_rejoins_within_a_second_after_its_member_was_replaced(cluster):
     store = cluster.process()
     async with store.group("g", ttl=60).join("own"):
@@ -59,7 +59,7 @@ async def test_member_rejoins_within_a_second_after_its_member_was_replaced(clus
         assert await store.group("g").members() == {"own": b""}
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_release_is_repeated_only_until_its_lease_has_expired(cluster):
     store = cluster.process()
     async with store.lock("l", ttl=2):
@@ -68,7 +68,7 @@ async def test_release_is_repeated_only_until_its_lease_has_expired(cluster):
     assert not store.internals.tasks
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_mirror_logs_each_outage_once(cluster, caplog):
     store = cluster.process()
     async with store.map("m", int).mirror():
@@ -77,7 +77,7 @@ async def test_mirror_logs_each_outage_once(cluster, caplog):
     assert caplog.text.count("may be stale") == 2
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_consumer_after_a_frozen_one_takes_an_entry_before_a_delayed_one(cluster):
     queue = cluster.process().queue("q")
     await cluster.apply(Claim(b"q", 5, 7, 600, wait=True))
@@ -88,7 +88,7 @@ async def test_consumer_after_a_frozen_one_takes_an_entry_before_a_delayed_one(c
     assert await queue.size() == 1
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_delayed_entry_does_not_make_an_idle_consumer_claim(cluster):
     queue = cluster.process().queue("q")
     waiting = await started(hold(queue.take()))
@@ -99,7 +99,7 @@ async def test_delayed_entry_does_not_make_an_idle_consumer_claim(cluster):
     await stop(waiting)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_schedule_with_a_small_max_lateness_misses_no_tick(cluster):
     schedule, times = cluster.process().schedule("s", every=5, max_lateness=0.05), []
     for _ in range(5):
@@ -108,7 +108,7 @@ async def test_schedule_with_a_small_max_lateness_misses_no_tick(cluster):
     assert (times[-1] - times[0]).total_seconds() == 20
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_loop_that_left_a_tick_early_causes_no_warning(cluster, caplog):
     schedule = cluster.process().schedule("s", every=1)
     for _ in range(2):
@@ -135,7 +135,7 @@ def test_lazy_store_refuses_a_closed_watch_and_a_close_from_another_loop():
     asyncio.run(main())
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_waiter_outlasts_failing_watches_and_reads_and_retries_with_pauses(cluster):
     async def failing_watch(question):
         raise ReadFailedError("no member responds")
@@ -151,7 +151,7 @@ async def test_waiter_outlasts_failing_watches_and_reads_and_retries_with_pauses
     await asyncio.wait_for(waiter, 1)
 
 
-@at_levels(5)
+@in_virtual_time
 @pytest.mark.parametrize(("fraction", "renewals"), [(0.15, 10), (0.9, 20)])
 async def test_earlier_renewals_keep_a_least_interval(cluster, fraction, renewals):
     async with cluster.process().lease(20) as lease:
@@ -160,7 +160,7 @@ async def test_earlier_renewals_keep_a_least_interval(cluster, fraction, renewal
         assert len(cluster.changes) == 1 + renewals
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_closing_store_gives_no_new_work_to_a_loop_of_takes(cluster):
     async def consume():
         while True:
@@ -174,7 +174,7 @@ async def test_closing_store_gives_no_new_work_to_a_loop_of_takes(cluster):
     assert await cluster.process().queue("q").size() == 2
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_first_claim_of_the_current_period_gets_its_tick(cluster):
     await asyncio.sleep(20)
     claimer = cluster.process().schedule("s", every=60).internals
@@ -183,7 +183,7 @@ async def test_first_claim_of_the_current_period_gets_its_tick(cluster):
     assert (tick.time.timestamp(), await claimer.claim_current(Deadline(1))) == (EPOCH, None)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_repeated_tick_is_marked_and_logged(cluster, caplog):
     first, second = cluster.process(), cluster.process()
     left = unfinished(await first.schedule("s", every=5).internals.claim_next(Deadline(None)))
@@ -193,7 +193,7 @@ async def test_repeated_tick_is_marked_and_logged(cluster, caplog):
     assert "repeating the job" in caplog.text
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_second_start_of_a_lazy_store_does_not_forget_its_locks(cluster):
     async with LazyStore(cluster.process) as store:
         store.now = store.started.now
@@ -203,7 +203,7 @@ async def test_second_start_of_a_lazy_store_does_not_forget_its_locks(cluster):
                 await store.lock("l").acquire(timeout=0)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_closed_mirror_and_cancelled_close_leave_nothing_running(cluster):
     store = cluster.process()
     await hold(store.map("m", int).mirror(), 1)
@@ -214,7 +214,7 @@ async def test_closed_mirror_and_cancelled_close_leave_nothing_running(cluster):
     assert background.cancelled()
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_child_task_sees_a_lock_after_many_others_were_released(cluster, monkeypatch):
     async def is_held():
         return lock.held
@@ -227,7 +227,7 @@ async def test_child_task_sees_a_lock_after_many_others_were_released(cluster, m
         assert await asyncio.create_task(is_held())
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_lease_can_be_started_again_after_a_failed_start(cluster):
     store = cluster.process()
     lease, store.is_partitioned = store.lease(60), True
@@ -237,7 +237,7 @@ async def test_lease_can_be_started_again_after_a_failed_start(cluster):
     assert (await lease.start()).alive
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_claim_does_not_wait_beyond_its_timeout_for_an_imminent_tick(cluster):
     store = cluster.process()
     await asyncio.sleep(55)
@@ -246,7 +246,7 @@ async def test_claim_does_not_wait_beyond_its_timeout_for_an_imminent_tick(clust
     assert store.now() < 56
 
 
-@at_levels(7)
+@in_virtual_time
 async def test_finish_succeeds_although_the_lease_for_the_next_entry_fails(cluster, monkeypatch):
     async def job(entry):
         with monkeypatch.context() as patch:
@@ -261,14 +261,14 @@ async def test_finish_succeeds_although_the_lease_for_the_next_entry_fails(clust
     assert results == [True]
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_mirror_hides_a_key_whose_deletion_another_thread_is_applying(cluster):
     async with cluster.process().map("m", int).mirror() as mirror:
         mirror.internals.replica.values["key"] = Absent.ABSENT
         assert (mirror.get("key"), dict(mirror)) == (None, {})
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_mirror_whose_watch_is_slightly_behind_does_not_reload(cluster):
     values = cluster.process().map("m", int)
     for key in range(40):

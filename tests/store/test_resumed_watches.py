@@ -7,7 +7,7 @@ import pytest
 
 from clusterconsensus import ParticipantClosedError, ReadFailedError
 from tests.store import contract
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 
 WATCHES = {
     "map": lambda store: store.map("x", int).watch(),
@@ -30,7 +30,7 @@ async def unsubscribed(cluster, others=0):
     assert len(cluster.state.watches) == others
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_map_reports_each_change_once_across_timeouts(cluster):
     store = cluster.process()
     numbers = store.map("x", int)
@@ -46,7 +46,7 @@ async def test_map_reports_each_change_once_across_timeouts(cluster):
         assert [(each.key, each.value) for each in await drain(watch)] == [("a", None), ("b", 4)]
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_map_remembers_what_its_events_reported_across_a_compaction(cluster):
     store = cluster.process()
     numbers = store.map("x", int)
@@ -68,7 +68,7 @@ async def test_map_remembers_what_its_events_reported_across_a_compaction(cluste
             ]
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_group_and_election_continue_across_timeouts(cluster):
     store = cluster.process()
     members, leaders = WATCHES["group"](store), WATCHES["election"](store)
@@ -78,7 +78,7 @@ async def test_group_and_election_continue_across_timeouts(cluster):
         assert (await drain(members), await drain(leaders)) == ([], [])
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_group_and_election_notice_a_departure_across_a_compaction(cluster):
     store = cluster.process()
     members, leaders = WATCHES["group"](store), WATCHES["election"](store)
@@ -92,7 +92,7 @@ async def test_group_and_election_notice_a_departure_across_a_compaction(cluster
 
 
 @pytest.mark.parametrize("kind", WATCHES)
-@at_levels(4)
+@in_virtual_time
 async def test_watch_continues_after_an_outage_until_it_is_closed(cluster, kind):
     store = cluster.process()
     await store.map("x", int).set("a", 1)
@@ -108,7 +108,7 @@ async def test_watch_continues_after_an_outage_until_it_is_closed(cluster, kind)
 
 @pytest.mark.parametrize("kind", WATCHES)
 @pytest.mark.parametrize("pause", [0, 5])
-@at_levels(4)
+@in_virtual_time
 async def test_polling_progresses_with_a_timeout_below_the_round_trip(cluster, kind, pause):
     store, items = cluster.process(), []
     await store.map("x", int).set("a", 1)

@@ -9,7 +9,7 @@ import pytest
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import Put
 from clusterconsensus.store.member.scans import Scanner
-from tests.store.virtual import at_levels, hold, inspector, only_at_levels, started, stop
+from tests.store.virtual import hold, in_virtual_time, inspector, only_at_levels, started, stop
 
 ID = "0123456789abcdef" * 2
 TICKET = json.dumps({"id": ID, "path": "shop.export"})
@@ -19,7 +19,7 @@ async def running(cluster, **options):
     return (await inspector(cluster).page("running", **options)).rows
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_running_job_is_listed_with_its_host_until_it_ends(cluster):
     first, second = cluster.process(), cluster.process()
     first.internals.owner, second.internals.owner = "web-1:7", "web-2:\x1b"
@@ -39,7 +39,7 @@ async def test_running_job_is_listed_with_its_host_until_it_ends(cluster):
     await stop(*holders)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_registered_task_is_named_while_it_runs_and_after_it_has_failed(cluster):
     jobs = Jobs(cluster.process())
 
@@ -57,8 +57,8 @@ async def test_registered_task_is_named_while_it_runs_and_after_it_has_failed(cl
     assert {(each.task_name, each.task_id) for each in (row, letter)} == {(export.name, result.id)}
 
 
-@only_at_levels(3, 8, reason="their claims name no consumer")
-async def test_older_cluster_lists_running_jobs_without_hosts(cluster):
+@only_at_levels(8, reason="their claims name no consumer")
+async def test_jobs_that_were_claimed_at_level_8_are_listed_without_hosts(cluster):
     queue = cluster.process().queue("q")
     await queue.put("delayed", delay=600)
     await queue.put("v")
@@ -68,7 +68,7 @@ async def test_older_cluster_lists_running_jobs_without_hosts(cluster):
     await stop(holder)
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_pages_and_prefixes_find_each_running_job_once(cluster):
     store, names = cluster.process(), ["a", "a/b", "a/d", "ab", "b"]
     await store.put("queue/a/stray", "")
@@ -88,7 +88,7 @@ async def test_pages_and_prefixes_find_each_running_job_once(cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("priority", "most_steps"), [(0, 6), (999, 14)])
-@at_levels(9)
+@in_virtual_time
 async def test_waiting_entries_cost_the_listing_few_steps(cluster, priority, most_steps):
     queue = cluster.process().queue("q")
     await queue.put_many([""] * 2000, delay=600)
@@ -113,7 +113,7 @@ async def test_waiting_entries_cost_the_listing_few_steps(cluster, priority, mos
     ],
     ids=range(7),
 )
-@at_levels(9)
+@in_virtual_time
 async def test_dead_letter_names_its_task_only_if_it_is_one(cluster, name, value, expected):
     queue = cluster.process().queue(name, max_tries=1)
     await queue.put(value)
@@ -125,7 +125,7 @@ async def test_dead_letter_names_its_task_only_if_it_is_one(cluster, name, value
     assert (letter.task_name, letter.task_id) == (row.task_name, row.task_id) == expected
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_edited_claim_is_listed_without_a_host(cluster):
     queue = cluster.process().queue("q")
     id = await queue.put("v")

@@ -9,7 +9,7 @@ from clusterconsensus import OutcomeUnknownError
 from clusterconsensus.store import InvalidOperationError, Transaction
 from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.model.schedule_record import parse_record
-from tests.store.virtual import EPOCH, at_levels, hold, started, stop
+from tests.store.virtual import EPOCH, hold, in_virtual_time, started, stop
 
 
 def due(tick):
@@ -44,7 +44,7 @@ class Runners:
 
 
 @pytest.mark.essential
-@at_levels(3, 4)
+@in_virtual_time
 async def test_each_tick_runs_once_and_on_time(cluster):
     runners = Runners(cluster, every=None, cron="*/2 * * * *", timezone="Asia/Tokyo")
     await at(400)
@@ -55,7 +55,7 @@ async def test_each_tick_runs_once_and_on_time(cluster):
     assert not cluster.state.leases
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_tick_that_was_missed_in_a_suspend_runs_soon_after_it(cluster):
     runners = Runners(cluster, 1, every=3600)
     await at(5)
@@ -69,7 +69,7 @@ async def test_tick_that_was_missed_in_a_suspend_runs_soon_after_it(cluster):
 
 
 @pytest.mark.slow
-@at_levels(4)
+@in_virtual_time
 async def test_most_of_a_thousand_runners_write_nothing_for_a_tick(cluster):
     runners = Runners(cluster, 1000)
     await at(50)
@@ -80,7 +80,7 @@ async def test_most_of_a_thousand_runners_write_nothing_for_a_tick(cluster):
 
 
 @pytest.mark.essential
-@at_levels(3, 4)
+@in_virtual_time
 async def test_a_long_job_delays_the_next_and_ticks_coalesce(cluster):
     runners = Runners(cluster, seconds=130)
     await at(330)
@@ -88,7 +88,7 @@ async def test_a_long_job_delays_the_next_and_ticks_coalesce(cluster):
     await stop(*runners.tasks)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_breaking_a_stuck_job_starts_the_latest_tick(cluster):
     runners = Runners(cluster, seconds=1000)
     await at(250)
@@ -99,7 +99,7 @@ async def test_breaking_a_stuck_job_starts_the_latest_tick(cluster):
 
 
 @pytest.mark.parametrize(("lateness", "late"), [(None, [(240, 270)]), (31, [(240, 270)]), (29, [])])
-@at_levels(3, 4)
+@in_virtual_time
 async def test_only_the_latest_missed_tick_runs(cluster, lateness, late):
     before = Runners(cluster)
     await at(10)
@@ -110,7 +110,7 @@ async def test_only_the_latest_missed_tick_runs(cluster, lateness, late):
     assert after.runs == [*late, (300, 300)]
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_the_tick_of_a_dead_runner_is_not_repeated(cluster):
     runners = Runners(cluster, seconds=100)
     await at(115)
@@ -123,7 +123,7 @@ async def test_the_tick_of_a_dead_runner_is_not_repeated(cluster):
 
 
 @pytest.mark.slow
-@at_levels(3, 4)
+@in_virtual_time
 async def test_the_loop_survives_an_outage_during_its_job(cluster):
     runners = Runners(cluster, 1, seconds=20)
     await at(65)
@@ -135,7 +135,7 @@ async def test_the_loop_survives_an_outage_during_its_job(cluster):
 
 
 @pytest.mark.slow
-@at_levels(4)
+@in_virtual_time
 async def test_ticks_follow_the_cluster_clock_when_it_is_set(cluster):
     cluster.epoch += 3000  # the runners' own clocks are behind
     runners = Runners(cluster, every=3600)
@@ -148,7 +148,7 @@ async def test_ticks_follow_the_cluster_clock_when_it_is_set(cluster):
     assert [time for time, _ in runners.runs] == [3600, 7200]
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_a_new_rule_has_no_missed_ticks_and_coexists_with_the_old(cluster):
     old = Runners(cluster, every=100)
     await at(130)
@@ -157,7 +157,7 @@ async def test_a_new_rule_has_no_missed_ticks_and_coexists_with_the_old(cluster)
     assert sorted(time for time, _ in old.runs + new.runs) == [100, 180, 200, 240, 300]
 
 
-@at_levels(3, 4)
+@in_virtual_time
 async def test_a_new_rule_keeps_its_tick_during_the_job_of_the_old_one(cluster):
     async def run_old_job():
         await hold(cluster.process().schedule("x", every=10).claim(), 100)
@@ -177,7 +177,7 @@ async def test_a_new_rule_keeps_its_tick_during_the_job_of_the_old_one(cluster):
 
 
 @pytest.mark.parametrize(("every", "runs"), [(50, [(100, 110)]), (60, [(120, 120)])])
-@at_levels(4)
+@in_virtual_time
 async def test_a_new_rule_takes_over_an_overdue_tick_that_it_shares(cluster, every, runs, caplog):
     old = Runners(cluster, every=100)
     await at(90)
@@ -189,7 +189,7 @@ async def test_a_new_rule_takes_over_an_overdue_tick_that_it_shares(cluster, eve
     assert len(caplog.messages) == (every == 60)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_a_starting_runner_does_not_drop_the_due_tick_of_another_rule(cluster):
     old = Runners(cluster, 1, every=100, seconds=30)
     new = Runners(cluster, 1, every=120)
@@ -209,7 +209,7 @@ async def test_a_starting_runner_does_not_drop_the_due_tick_of_another_rule(clus
         (210, 20, "ticks from {60} to {180}: max_lateness"),
     ],
 )
-@at_levels(4)
+@in_virtual_time
 async def test_skipped_ticks_are_logged_at_once_by_one_runner(
     cluster, start, lateness, skipped, caplog
 ):
@@ -228,7 +228,7 @@ async def test_skipped_ticks_are_logged_at_once_by_one_runner(
         assert messages[0].startswith(f"schedule 'x' skipped the {skipped.format(*times)}")
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_a_tick_that_becomes_too_late_during_a_job_is_logged(cluster, caplog):
     runners = Runners(cluster, 1, seconds=90, max_lateness=10)
     await at(151)
@@ -239,7 +239,7 @@ async def test_a_tick_that_becomes_too_late_during_a_job_is_logged(cluster, capl
 
 
 @pytest.mark.parametrize("delay", [0, 0.103, 5])
-@at_levels(4)
+@in_virtual_time
 async def test_a_claim_with_an_unknown_outcome_runs_once(cluster, delay):
     runners = Runners(cluster, 1)
     await at(10)
@@ -263,7 +263,7 @@ async def test_a_claim_with_an_unknown_outcome_runs_once(cluster, delay):
     assert store.change == deliver
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_run_continues_after_a_failed_or_cancelled_job(cluster, caplog):
     store, outcomes = cluster.process(), []
 
@@ -284,7 +284,7 @@ async def test_run_continues_after_a_failed_or_cancelled_job(cluster, caplog):
     assert "broken" in caplog.text
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_closing_does_not_release_a_running_job(cluster):
     runners = Runners(cluster, 1, seconds=5)
     await at(61)
@@ -295,7 +295,7 @@ async def test_closing_does_not_release_a_running_job(cluster):
 
 
 @pytest.mark.essential
-@at_levels(3, 4)
+@in_virtual_time
 async def test_callers_with_skewed_clocks_share_a_period(cluster):
     async def call(time, seconds=0, wait=0):
         await at(time)
@@ -318,7 +318,7 @@ async def test_callers_with_skewed_clocks_share_a_period(cluster):
     await long
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_misuse_is_reported(cluster):
     store = cluster.process()
     with pytest.raises(ValueError, match="max_lateness"):

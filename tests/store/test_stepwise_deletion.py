@@ -12,7 +12,7 @@ from clusterconsensus.store import LeaseLostError, Range, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Take
 from clusterconsensus.store.model.limits import MAX_KEY_BYTES
 from clusterconsensus.store.model.operations import SetQuota
-from tests.store.virtual import at_levels, hold, started, stop
+from tests.store.virtual import hold, in_virtual_time, started, stop
 
 WEEK = 7 * 86400
 STEP = 4
@@ -68,7 +68,7 @@ async def fill(store, name, leases):
 
 @pytest.mark.essential
 @pytest.mark.parametrize("prefix", [b"", b"queue/", b"queue/q", b"queue/q/", b"queue/q/d/"])
-@at_levels(3)
+@in_virtual_time
 async def test_no_entry_can_run_between_two_steps(cluster, prefix):
     async def check():
         for name in NAMES:
@@ -90,7 +90,7 @@ async def test_no_entry_can_run_between_two_steps(cluster, prefix):
 
 
 @pytest.mark.parametrize("steps", range(1, 6))
-@at_levels(3)
+@in_virtual_time
 async def test_interruption_neither_repeats_a_single_try_nor_strands_an_entry(cluster, steps):
     async def fail_at_last():
         if next(counter) == steps:
@@ -114,7 +114,7 @@ async def test_interruption_neither_repeats_a_single_try_nor_strands_an_entry(cl
 
 
 @pytest.mark.slow
-@at_levels(3)
+@in_virtual_time
 async def test_entries_that_are_added_meanwhile_neither_run_early_nor_leave_keys(cluster):
     async def add():
         for name in NAMES:
@@ -129,7 +129,7 @@ async def test_entries_that_are_added_meanwhile_neither_run_early_nor_leave_keys
     assert not keys(cluster, b"queue/")
 
 
-@at_levels(3)
+@in_virtual_time
 async def test_waiting_consumers_get_no_delayed_entry_but_a_later_one(cluster):
     queue, values = cluster.process().queue("q"), []
     for _ in range(20):
@@ -142,7 +142,7 @@ async def test_waiting_consumers_get_no_delayed_entry_but_a_later_one(cluster):
     assert values == [b"later"]
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_prefix_within_a_queue_deletes_no_other_key(cluster):
     await fill(cluster.process(), "q", itertools.count(1))
     for part in (b"tries/", b"c", b"entries/"):
@@ -157,7 +157,7 @@ async def test_prefix_within_a_queue_deletes_no_other_key(cluster):
     [b"/" * 200, b"x" * (MAX_KEY_BYTES - 9), b"x" * 60_000 + b"/" * 100],
     ids=["deep", "long", "both"],
 )
-@at_levels(4)
+@in_virtual_time
 async def test_keys_that_exceed_the_limits_of_a_step_are_deleted(cluster, name):
     store = cluster.process()
     for number in range(9):
@@ -166,7 +166,7 @@ async def test_keys_that_exceed_the_limits_of_a_step_are_deleted(cluster, name):
     assert not keys(cluster)
 
 
-@at_levels(4)
+@in_virtual_time
 async def test_full_store_is_emptied(cluster):
     await fill(cluster.process(), "q", itertools.count(1))
     await cluster.apply(SetQuota(1))
@@ -175,7 +175,7 @@ async def test_full_store_is_emptied(cluster):
 
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "write_lock", "election"])
-@at_levels(3)
+@in_virtual_time
 async def test_waiter_is_admitted_only_when_no_earlier_key_is_left(cluster, kind):
     async def contend(store):
         if kind == "election":
@@ -198,7 +198,7 @@ async def test_waiter_is_admitted_only_when_no_earlier_key_is_left(cluster, kind
 
 
 @pytest.mark.slow
-@at_levels(3)
+@in_virtual_time
 async def test_ticks_are_not_repeated_and_members_of_a_group_return(cluster):
     async def run(name):
         async for tick in store.schedule(name, every=2):

@@ -4,7 +4,7 @@ import json
 
 from clusterconsensus.store.model.operations import GrantLease
 from tests.store.recorded import TIMEOUT, Requests
-from tests.store.virtual import at_levels
+from tests.store.virtual import in_virtual_time
 
 ID, ENTRY, LEASE = "ab" * 16, "100/1", 7
 RECORD, KEPT, POINTER = (f"jobs-tasks/{part}/{ID}" for part in ("results", "kept", "unfinished/q"))
@@ -53,7 +53,7 @@ async def task_keys(store):
     }
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_revived_task_is_unfinished_and_takes_its_unique_key_unless_another_has_it(cluster):
     call = CALL | {"unique": "u"}
     for keys, unique in [
@@ -68,7 +68,7 @@ async def test_revived_task_is_unfinished_and_takes_its_unique_key_unless_anothe
         assert (await task_keys(store), await queue.status(ENTRY)) == (expected, "waiting")
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_discarded_task_keeps_its_expiry_and_only_for_django_its_arguments(cluster):
     for own, changed in [({"result_ttl": 5}, CLEARED | {"is_abandoned": False}), ({}, {})]:
         for id in (ID, ID.upper(), ENTRY):
@@ -79,7 +79,7 @@ async def test_discarded_task_keeps_its_expiry_and_only_for_django_its_arguments
             assert await queue.discard() == 1  # a task without a record
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_record_without_the_letter_is_touched_only_if_the_task_has_no_other_entry(cluster):
     for record in (CALL, 5, "corrupt"):
         for pointer, version in [(ENTRY, 2), ("100/9", 1)]:
@@ -101,7 +101,7 @@ def before_next_transaction(store, write):
     store.transaction = overtaken
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_revival_respects_a_write_between_its_read_and_its_change(cluster):
     store, queue = await failed_task(cluster, FAILURE)
     before_next_transaction(store, lambda: store.put(RECORD, json.dumps(CALL | FAILURE)))
@@ -111,7 +111,7 @@ async def test_revival_respects_a_write_between_its_read_and_its_change(cluster)
     assert (await queue.revive(), (await task_keys(store))[RECORD]) == (0, (FAILURE, LEASE))
 
 
-@at_levels(9)
+@in_virtual_time
 async def test_cleared_task_loses_its_arguments_unless_its_record_has_just_changed(cluster):
     store, queue = await failed_task(cluster, CALL, **{RECORD: json.dumps(CALL) + "  "})
     await queue.put(ticket(ID), delay=60)

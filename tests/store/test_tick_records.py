@@ -14,7 +14,7 @@ from clusterconsensus.store.model.operations import Transaction
 from clusterconsensus.store.model.schedule_record import ScheduleRecord, parse_record
 from clusterconsensus.store.recipes.tick_claimer import UnfinishedTicks, unfinished
 from tests.store.recorded import Requests
-from tests.store.virtual import EPOCH, at_levels, hold, started, stop
+from tests.store.virtual import EPOCH, hold, in_virtual_time, started, stop
 
 KEY = ".schedules/s"
 
@@ -32,7 +32,7 @@ def seconds(*times):
     return [round(each - EPOCH) for each in times]
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_record_has_the_times_the_owner_and_the_outcome_of_each_tick(cluster, caplog):
     store, previous = cluster.process(), None
     schedule, requests = store.schedule("s", every=4, ttl=60), Requests(store)
@@ -61,7 +61,7 @@ async def test_record_has_the_times_the_owner_and_the_outcome_of_each_tick(clust
     assert "08:00:12+00:00 did not finish" in message
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_outcome_respects_what_others_wrote_during_the_job(cluster):
     store = cluster.process()
     claimer = store.schedule("s", every=1).internals
@@ -79,7 +79,7 @@ async def test_outcome_respects_what_others_wrote_during_the_job(cluster):
         assert not cluster.state.leases
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_only_an_unrecorded_success_is_logged_as_unacknowledged(cluster, caplog):
     for outcome in ("failed", "done"):
         store = cluster.process()
@@ -90,7 +90,7 @@ async def test_only_an_unrecorded_success_is_logged_as_unacknowledged(cluster, c
         assert ("not acknowledged: outage" in caplog.text) == (outcome == "done")
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_iterator_records_a_finished_tick_and_logs_a_lost_one(cluster, caplog):
     store, outcomes = cluster.process(), []
     ticks = aiter(store.schedule("s", every=1))
@@ -107,7 +107,7 @@ async def test_iterator_records_a_finished_tick_and_logs_a_lost_one(cluster, cap
     assert "08:00:02+00:00 lost its lease" in message
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_runner_logs_each_outage_once_and_raises_a_lasting_error(cluster, caplog):
     store = cluster.process()
     schedule, change = store.schedule("s", every=1), store.change
@@ -121,7 +121,7 @@ async def test_runner_logs_each_outage_once_and_raises_a_lasting_error(cluster, 
         await hold(schedule.claim())
 
 
-@at_levels(5)
+@in_virtual_time
 @pytest.mark.parametrize(
     ("rule", "pending", "lateness", "text"),
     [
@@ -145,7 +145,7 @@ async def test_log_names_exactly_the_skipped_ticks(cluster, rule, pending, laten
     assert (await record_of(store)).next == EPOCH + 60
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_runner_keeps_its_due_tick_if_its_rule_is_registered_again_later(cluster):
     store = cluster.process()
     schedule = store.schedule("s", every=4)
@@ -158,7 +158,7 @@ async def test_runner_keeps_its_due_tick_if_its_rule_is_registered_again_later(c
         assert (tick.time.timestamp(), tick.previous) == (EPOCH + 12, None)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_current_period_is_the_next_one_only_shortly_before_its_tick(cluster, caplog):
     store = cluster.process()
     for every, early, due in [(50, 4.9, 0), (50, 5.1, -50), (600, 9.9, 0), (600, 10.1, -600)]:
@@ -171,7 +171,7 @@ async def test_current_period_is_the_next_one_only_shortly_before_its_tick(clust
     assert not caplog.records
 
 
-@at_levels(5)
+@in_virtual_time
 @pytest.mark.parametrize(
     ("fields", "lateness", "is_repeated"),
     [
@@ -196,7 +196,7 @@ async def test_unfinished_tick_is_repeated_unless_it_ended_or_is_late(
         assert (left.is_pending, len(cluster.state.leases)) == (False, 1)
 
 
-@at_levels(5)
+@in_virtual_time
 async def test_claim_behind_a_running_job_times_out_and_a_stop_logs_that_job(cluster, caplog):
     schedule = cluster.process().schedule("s", every=1)
     running = await started(schedule.run(lambda tick: asyncio.sleep(60), grace=0))

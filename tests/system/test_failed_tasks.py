@@ -20,9 +20,7 @@ from clusterconsensus.etcd.watch import Watches
 from clusterconsensus.jobs.tasks.store_calls import StoreCalls, drive
 from clusterconsensus.rate_limits import AsyncStorage
 from clusterconsensus.store import Store, StoreClient
-from clusterconsensus.store.caller.fallback import Fallback
 from clusterconsensus.store.caller.waiting import first_of
-from clusterconsensus.store.model.atomic_operations import RenewLeases
 from clusterconsensus.store.recipes.resumable import Resumable
 from clusterconsensus.store.recipes.task_records import TaskLetter
 from clusterconsensus.transport.address import connect_resolved, parse_address
@@ -117,11 +115,6 @@ def test_no_task_raises_for_grpc_peer_that_sends_a_malformed_notice():
 
 def test_no_task_raises_for_wait_that_fails_in_a_race():
     check(lambda: first_of(asyncio.Event().wait(), refuse()), NoMasterError)
-
-
-def test_no_task_raises_for_renewal_that_an_old_cluster_refuses():
-    fallback = Fallback(change=refuse, read=refuse, atomic=refuse, clock=None, rng=None, mutexes={})
-    check(lambda: fallback.perform(RenewLeases((1, 2))), NoMasterError)
 
 
 @pytest.mark.parametrize("error", [StopAsyncIteration, NoMasterError, ValueError])

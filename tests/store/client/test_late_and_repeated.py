@@ -23,13 +23,12 @@ def respond(failover, info):
     )
 
 
-def test_response_of_a_lagging_member_lowers_neither_era_nor_level():
+def test_response_of_a_lagging_member_changes_neither_era_nor_id():
     async def main(rig):
         failover = (await rig.client())._channel.failover
         respond(failover, ClusterInfo("c1", FEATURE_LEVEL, era=7))
         respond(failover, ClusterInfo("", OLDEST_LEVEL))
-        assert (failover.cluster.era, failover.cluster.info.feature_level) == (7, FEATURE_LEVEL)
-        assert failover.cluster.id == "c1"
+        assert (failover.cluster.era, failover.cluster.id) == (7, "c1")
 
     simulate(main)
 

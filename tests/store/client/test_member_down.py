@@ -81,22 +81,3 @@ def test_the_level_of_an_upgrade_survives_the_master_and_restarts(monkeypatch, o
         assert levels(rig) == {FEATURE_LEVEL}
 
     simulate(main)
-
-
-def test_an_older_master_that_lacks_a_report_lowers_no_level(monkeypatch):
-    async def main(rig):
-        await rig.cluster("abc")
-        master = await rig.master()
-        client = await rig.client(master)
-        await client.put("k", "v")
-        await settle(rig)
-        store = rig.stores.pop(master)
-        role = store.participant._driver.replica.master
-        monkeypatch.setattr(role, "rules_level", lambda: 2)
-        await asyncio.sleep(1)
-        assert levels(rig) == {FEATURE_LEVEL}
-        rig.stores[master] = store
-        await client.get("k")
-        assert await client._feature_level() == FEATURE_LEVEL
-
-    simulate(main)

@@ -24,7 +24,7 @@ class Cluster:
             self.submits.append(call)
             raise OutcomeUnknownError("lost")
         self.names.append(call.client)
-        return Answer(b"%d" % len(self.names), is_frames=False, is_legacy=False)
+        return Answer(b"%d" % len(self.names), is_frames=False)
 
 
 @pytest.fixture

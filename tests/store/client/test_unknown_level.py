@@ -5,14 +5,10 @@ import asyncio
 import pytest
 
 from clusterconsensus import NoMasterError, OutcomeUnknownError, ParticipantClosedError, calls
-from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
-from clusterconsensus.store import UnsupportedOperationError
-from clusterconsensus.store.caller.fallback import Fallback
+from clusterconsensus.feature_levels import OLDEST_LEVEL
 from clusterconsensus.store.model.operations import SetQuota
-from clusterconsensus.transport.paths import ClusterInfo
 from tests.store.client.rig import simulate
 
-REPORTED = "clusterconsensus.consensus.acceptor.FEATURE_LEVEL"
 CHANGE = SetQuota(1 << 30)
 
 SUBMITS = {
@@ -27,11 +23,6 @@ SUBMITS = {
         session, 1, [CHANGE], timeout=timeout
     ),
 }
-
-
-@pytest.fixture
-def no_fallback(monkeypatch):
-    monkeypatch.delattr(Fallback, "perform")
 
 
 async def restart_alone(rig, knows=OLDEST_LEVEL):
@@ -53,7 +44,7 @@ async def open_session(rig):
 @pytest.mark.slow
 @pytest.mark.parametrize("knows", [OLDEST_LEVEL, 3])
 @pytest.mark.parametrize("way", SUBMITS)
-def test_change_waits_until_the_level_is_known(no_fallback, way, knows):
+def test_change_waits_until_the_level_is_known(way, knows):
     async def main(rig):
         session = await open_session(rig)
         store = await restart_alone(rig, knows)
@@ -69,7 +60,7 @@ def test_change_waits_until_the_level_is_known(no_fallback, way, knows):
 
 
 @pytest.mark.parametrize("way", SUBMITS)
-def test_wait_for_the_level_ends_with_the_timeout(no_fallback, way):
+def test_wait_for_the_level_ends_with_the_timeout(way):
     async def main(rig):
         session = await open_session(rig)
         store, began = await restart_alone(rig), rig.world.now
@@ -82,7 +73,7 @@ def test_wait_for_the_level_ends_with_the_timeout(no_fallback, way):
 
 
 @pytest.mark.slow
-def test_many_waiting_changes_are_applied_once_and_cancelled_ones_never(no_fallback):
+def test_many_waiting_changes_are_applied_once_and_cancelled_ones_never():
     async def main(rig):
         await rig.cluster("abc")
         counter = (await restart_alone(rig)).counter("hits")
@@ -111,25 +102,6 @@ def test_closing_a_member_ends_the_wait_for_the_level():
 
 
 @pytest.mark.slow
-def test_change_is_refused_once_the_level_turns_out_to_be_old(monkeypatch):
-    async def main(rig):
-        monkeypatch.setattr(REPORTED, 3)
-        await rig.cluster("abc")
-        store = await restart_alone(rig)
-        call = asyncio.ensure_future(store.change(CHANGE, timeout=30))
-        await rig.start("bc", "abc")
-        with pytest.raises(UnsupportedOperationError, match="feature level 4"):
-            await call
-        await store.participant.ping_master()
-        began = rig.world.now
-        with pytest.raises(UnsupportedOperationError):
-            await store.change(CHANGE)
-        assert rig.world.now == began, "a level that was just confirmed needs no round trip"
-
-    simulate(main)
-
-
-@pytest.mark.slow
 def test_session_opened_after_a_restart_belongs_to_its_certificate():
     async def main(rig):
         await rig.cluster("abc")
@@ -139,56 +111,5 @@ def test_session_opened_after_a_restart_belongs_to_its_certificate():
         await rig.start("bc", "abc")
         held = member._driver.client_sessions.find(await opening)
         assert "c" * 64 + "@" in held.owner
-
-    simulate(main)
-
-
-@pytest.mark.slow
-def test_client_does_not_fall_back_on_the_report_of_a_member_without_master(no_fallback):
-    async def main(rig):
-        await rig.cluster("abc")
-        client = await rig.client("a")
-        await restart_alone(rig, 3)
-        failover = client._channel.failover
-        failover.cluster.info = ClusterInfo.parse(
-            rig.stores["a"].participant.client_access.info().header()
-        )
-        with pytest.raises(NoMasterError):
-            await client.counter("hits").add(timeout=1)
-        call = asyncio.ensure_future(client.counter("hits").add(timeout=30))
-        await rig.start("bc", "abc")
-        assert await call == 1
-        assert failover.cluster.info.feature_level == FEATURE_LEVEL
-
-    simulate(main)
-
-
-def test_client_confirms_an_old_level_only_once(monkeypatch):
-    async def main(rig):
-        monkeypatch.setattr(REPORTED, 3)
-        await rig.cluster("abc")
-        client = await rig.client("a")
-        await client.put("k", "v")
-        assert [await client._feature_level() for _ in range(3)] == [3, 3, 3]
-        assert client.sent["read"] == 1
-
-    simulate(main)
-
-
-@pytest.mark.slow
-def test_client_whose_writes_were_refused_notices_the_upgrade(monkeypatch):
-    async def main(rig):
-        monkeypatch.setattr(REPORTED, 5)
-        await rig.cluster("abc")
-        cache = (await rig.client("a")).cache("sessions", max_entries=10, max_bytes=2**20)
-        with pytest.raises(UnsupportedOperationError, match="upgrade all members"):
-            await cache.add(b"k", b"v", ttl=60)
-        monkeypatch.setattr(REPORTED, FEATURE_LEVEL)
-        for name in "abc":
-            await rig.stop(name)
-        await rig.start("abc", "abc")
-        await asyncio.sleep(10)
-        assert rig.stores["a"].participant.feature_level == FEATURE_LEVEL
-        assert await cache.add(b"k", b"v", ttl=60)
 
     simulate(main)

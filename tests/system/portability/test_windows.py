@@ -157,7 +157,7 @@ from clusterconsensus.django.sessions import SessionStore
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import Store
 from clusterconsensus.testing import FilesSuite
-from clusterconsensus.transport.http.listener import Listener
+from clusterconsensus.transport.asgi.listener import Listener
 from tasks import cache, paint
 
 DIRECTORY = os.environ["CLUSTERCONSENSUS_DIRECTORY"] = os.path.abspath("data")

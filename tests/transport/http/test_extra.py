@@ -22,7 +22,7 @@ try:
     clusterconsensus.client.Client("127.0.0.1:1", "shop")
 except ModuleNotFoundError as error:
     print(error)
-for module in ("transport.http.listener", "transport.http.transport"):
+for module in ("transport.asgi.listener", "transport.http.transport"):
     try:
         __import__(f"clusterconsensus.{module}")
     except ModuleNotFoundError as error:
