@@ -117,7 +117,7 @@ def test_order_of_a_dict_and_an_item_of_none_do_not_matter():
         (holding(dict[str, int], {"a": 1, "b": 2}), {"b": 2, "a": 1}),
         (holding(None, None), None),
     ]:
-        assert logged_form(holder, "items", "x", 100) == holder.items["x"]
+        assert logged_form(holder, Outbox("done", "items", 1), "x", 100) == holder.items["x"]
         holder.done("x", item, None)
         assert not holder.items
 
@@ -127,7 +127,7 @@ def test_order_of_a_dict_and_an_item_of_none_do_not_matter():
 )
 def test_item_that_no_logged_call_could_match_is_detected(key_type, key, item):
     with pytest.raises(TypeError, match="its key or value"):
-        logged_form(holding(int, item, key_type, key), "items", key, 100)
+        logged_form(holding(int, item, key_type, key), Outbox("done", "items", 1), key, 100)
 
 
 async def asynchronous(self, key, item, result): ...

@@ -16,6 +16,18 @@ class Product:
     number: int
 
 
+@dataclass
+class Post:
+    replies: list["Post"]
+
+
+def thread(depth):
+    post = Post([])
+    for _ in range(depth - 1):
+        post = Post([post])
+    return post
+
+
 def holding(item_type, make_item):
     class Holder(Machine):
         unpaid: dict[str, item_type] = {}  # noqa: RUF012
@@ -36,8 +48,9 @@ def holding(item_type, make_item):
         (defaultdict[str, int], lambda: defaultdict(lambda: 5, a=1)),
         (Decimal, lambda: 5),
         (tuple[int, ...], lambda: [1, 2]),
+        (Post, lambda: thread(63)),
     ],
-    ids=["maxlen", "factory", "number", "sequence"],
+    ids=["maxlen", "factory", "number", "sequence", "deepest"],
 )
 def test_item_is_recorded_although_encoding_changes_it(item_type, make_item):
     kind = holding(item_type, make_item)
@@ -55,9 +68,12 @@ def test_item_is_recorded_although_encoding_changes_it(item_type, make_item):
     [
         (dict[Product, int], lambda: {Product(1): 2}, "a dict whose keys are records"),
         (str, lambda: "x" * SETTINGS.max_change_bytes, "max_change_bytes is 65536"),
+        (str, lambda: "x" * (SETTINGS.max_change_bytes - 10), "max_change_bytes is 65536"),
+        (list[Post], lambda: [thread(63)], "nested deeper than 128"),
     ],
-    ids=["record-keys", "large"],
+    ids=["record-keys", "large", "large-with-its-call", "deep"],
 )
+@pytest.mark.essential
 def test_item_that_cannot_be_an_argument_is_not_performed(item_type, make_item, text, caplog):
     kind = holding(item_type, make_item)
 

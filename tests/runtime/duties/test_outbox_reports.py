@@ -204,3 +204,32 @@ def test_key_that_is_stuck_again_after_a_success_logs_another_error(caplog, monk
 
     simulate(scenario)
     assert len(records(caplog, logging.ERROR)) == 2
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("result", ["paid", 5], ids=["running", "unrecordable"])
+def test_dropped_result_of_a_removed_item_causes_a_warning(result, caplog):
+    async def charge(key, item):
+        await asyncio.sleep(0.3 if result == "paid" else 0)
+        return result
+
+    async def scenario(members):
+        await members["a"].call(Shop.order, "order-17")
+        await asyncio.sleep(0.1)
+        await members["a"].call(Shop.cancel, "order-17")
+        await asyncio.sleep(1)
+
+    simulate(scenario, charge)
+    assert caplog.text.count("has performed 'order-17', and dropped its result") == 1
+
+
+def test_item_that_another_result_has_removed_causes_no_warning(caplog):
+    async def scenario(members):
+        await members["a"].call(Shop.order, "x")
+        await asyncio.sleep(0.1)
+        await members["a"].call(Shop.charged, "x", Charge(1), "from a former master")
+        await asyncio.sleep(1)
+        assert (members.keys(), len(await members.results())) == (["x"], 1)
+
+    simulate(scenario, pay_slowly)
+    assert not records(caplog, logging.WARNING)

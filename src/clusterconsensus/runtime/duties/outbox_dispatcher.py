@@ -17,7 +17,7 @@ from itertools import islice
 from typing import Any, Protocol, TypeVar
 
 from clusterconsensus.calls import outcomes
-from clusterconsensus.errors import ApplyError, ConsensusError, InvalidChangeError
+from clusterconsensus.errors import ApplyError, ConsensusError, InvalidChangeError, OverloadedError
 from clusterconsensus.machine import Machine, call
 from clusterconsensus.machine.methods.outboxes import (
     Outbox,
@@ -30,6 +30,7 @@ from clusterconsensus.runtime.change_encoder import ChangeEncoder
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.duties.outbox_handler import MAX_ITEMS, OutboxHandler, perform
 from clusterconsensus.runtime.duties.outbox_scans import REST_FACTOR, TICK_SECONDS, ScanSchedule
+from clusterconsensus.runtime.duties.time_slices import TimeSlices
 from clusterconsensus.runtime.status import OutboxStatistics
 from clusterconsensus.util.failed_frames import release_frames
 from clusterconsensus.util.integrations import CacheBackends, reporting_scope
@@ -50,6 +51,10 @@ CLEANUP_SECONDS = 0.5
 WARNING_SECONDS = 60.0
 """The shortest interval between two similar warnings, and the age at which an item is stuck."""
 MAX_KEY_CHARACTERS = 80
+REMOVED = (
+    "a call removed it during its attempt. To cancel an item, set a flag outside it, and let the "
+    "outbox's method compensate"
+)
 CHANGED_IN_PLACE = (
     "it was changed in place during its attempt, probably through a record that it shares with the "
     "state or with other items. Give each item its own copy"
@@ -99,6 +104,8 @@ class _Progress:
     """The result is kept until it is recorded, so that a failure there repeats no action."""
     has_method_run: bool = False
     """Whether the body of the outbox's method has run since the last result was submitted."""
+    has_any_result: bool = False
+    """Whether that body has run since the action began, perhaps for a former master's result."""
     is_added_again: bool = False
     """Whether the outbox's method has answered the last result by adding the key again."""
     has_logged_error: bool = False
@@ -175,6 +182,8 @@ class Dispatcher:
         self._queue: deque[_Progress] = deque()
         """The items that are due, and wait for a free slot."""
         self._running: dict[_Progress, asyncio.Task[None]] = {}
+        self._slices = TimeSlices(driver.clock)
+        """Each step of an attempt copies or encodes its item, and one read wakes many attempts."""
         self._has_work = asyncio.Event()
         self._scans = ScanSchedule(driver.clock, self._has_work.set)
         self._may_compare_at = -math.inf
@@ -269,6 +278,8 @@ class Dispatcher:
             is_needed = key in items and (is_master or progress.unrecorded is not None)
             if not is_needed and progress not in self._running:
                 del self._taken[key]
+                if progress.unrecorded is not None:
+                    self._warn_if_dropped(progress)
         self._queue = deque(each for each in self._queue if self._taken.get(each.key) is each)
         if not is_master:
             self._known_items = 0
@@ -374,18 +385,22 @@ class Dispatcher:
     async def _attempt(self, handler: OutboxHandler, progress: _Progress) -> bool:
         """Perform an item and record its result. Return whether another attempt must pause."""
         key = progress.key
+        await self._slices.wait()
         progress.checksum = self._checksum(key)
         # The read is linearizable, so a master without a majority begins nothing.
         await self._member.read(lambda _: None)
+        await self._slices.wait()
         if self._is_closing or not self._member.is_master or key not in self._items():
             return False
         if progress.unrecorded is None or not self._is_pending(key, progress.unrecorded.item):
             progress.unrecorded = None
+            progress.has_any_result = False
             logged_item = self._logged_form(key)
             progress.begin("its attempt has not ended", self._driver.clock())
             original = self._items()[key]
             result = await _perform(handler, key, deepcopy(original), self._caches)
             progress.unrecorded = _Performed(logged_item, result, original)
+            await self._slices.wait()
         performed = progress.unrecorded
         progress.has_method_run = False
         progress.is_added_again = False
@@ -394,6 +409,7 @@ class Dispatcher:
             progress.begin("its result is being recorded", self._driver.clock())
             await self._record(progress, performed.item, data)
         progress.unrecorded = None
+        self._warn_if_dropped(progress)
         if not progress.has_method_run and self._has_changed_in_place(key, performed):
             self._warn("has performed %s, and must repeat it: %s", progress, CHANGED_IN_PLACE)
         if progress.is_added_again:
@@ -406,6 +422,7 @@ class Dispatcher:
     def _on_result(self, key: object) -> None:
         if progress := self._taken.get(key):
             progress.has_method_run = True
+            progress.has_any_result = True
             progress.is_added_again |= key in self._items()
 
     def _has_changed_in_place(self, key: object, performed: _Performed) -> bool:
@@ -422,7 +439,7 @@ class Dispatcher:
     def _logged_form(self, key: object) -> object:
         max_bytes = self._driver.settings.max_change_bytes
         try:
-            return logged_form(self._machine, self._outbox.attribute, key, max_bytes)
+            return logged_form(self._machine, self._outbox, key, max_bytes)
         except TypeError as error:
             raise _AttemptError(
                 "it has the wrong type or is too large, so no call could record it",
@@ -441,9 +458,18 @@ class Dispatcher:
                 "the members, which repeats the action: %s",
             ) from error
 
-    async def _record(self, progress: _Progress, item: object, data: bytes) -> None:
+    async def _submit(self, progress: _Progress, data: bytes) -> bytes:
         """Submit a result. Unlike ``Participant.submit``, this works while the member closes."""
-        outcome = await self._driver.submits.submit(data, len(data), RECORD_SECONDS)
+        while True:
+            try:
+                return await self._driver.submits.submit(data, len(data), RECORD_SECONDS)
+            except OverloadedError:  # the attempt keeps its slot, which limits what a kill repeats
+                progress.activity = "the member failed to record its result: OverloadedError"
+                await asyncio.sleep(TICK_SECONDS)
+
+    async def _record(self, progress: _Progress, item: object, data: bytes) -> None:
+        """Submit a result, and count or report the outcome of its call."""
+        outcome = await self._submit(progress, data)
         try:
             outcomes.unpack(outcome, lambda _: None)
         except ApplyError as error:
@@ -466,6 +492,13 @@ class Dispatcher:
                 self._performed += 1
 
     # -- reports
+
+    def _warn_if_dropped(self, progress: _Progress) -> None:
+        """Warn if a performed item is gone, although no result was recorded for it."""
+        # A former master may have skipped its successor's result by installing a snapshot.
+        is_certain = self._member.is_master and not progress.has_any_result
+        if is_certain and progress.key not in self._items():
+            self._warn("has performed %s, and dropped its result: %s", progress, REMOVED)
 
     def _on_failure(
         self, progress: _Progress, failure: _AttemptError, cause: BaseException | None
