@@ -9,6 +9,7 @@ import pytest
 from clusterconsensus.cli.replay import states
 from clusterconsensus.machine.methods.outboxes import outboxes_of
 from tests.cli.replay_oracle import Rollout
+from tests.machine.alarms import trust_calls
 
 SHOP = """
 from clusterconsensus import Machine, timer
@@ -353,6 +354,7 @@ def verdict(path, monkeypatch, edit):
         harm.extend(await cluster.roll_out(last, edit.traffic))
 
     harm = []
+    trust_calls(monkeypatch, 0)
     cluster = DutyRollout(path, monkeypatch, sources(edit))
     cluster.run(scenario)
     return *cluster.replay(last, edit.origin), harm

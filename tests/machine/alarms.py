@@ -1,6 +1,7 @@
 """A class with a timer, and its simulated cluster."""
 
 from clusterconsensus import Machine, QueryError, Settings, timer
+from clusterconsensus.runtime.duties import timers
 from clusterconsensus.simulation import Cluster, World
 
 
@@ -51,3 +52,8 @@ def read(machine, name):
 
 def statistics(machine):
     return machine.participant.status().timers["ring"]
+
+
+def trust_calls(monkeypatch, count):
+    """Let a timer fail after fewer calls without progress."""
+    monkeypatch.setattr(timers, "TRUSTED_CALLS", count)

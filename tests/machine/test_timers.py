@@ -13,7 +13,7 @@ from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 from clusterconsensus.simulation import OwnWorkload, draw, run
 from clusterconsensus.state import Context
 from clusterconsensus.testing import with_context
-from tests.machine.alarms import Alarm, read, simulated, statistics, submit
+from tests.machine.alarms import Alarm, read, simulated, statistics, submit, trust_calls
 from tests.machine.deploys import deploy
 from tests.participant import helpers
 from tests.support.patience import until
@@ -70,7 +70,6 @@ def test_master_with_a_fast_clock_makes_no_early_call():
     ("fault", "text"),
     [
         ("body", "in the body"),
-        ("stays", "still due"),
         ("condition", "in the condition"),
         ("query", "in a query"),
     ],
@@ -84,7 +83,7 @@ def test_failing_timer_backs_off_warns_and_recovers(fault, text, caplog):
         assert statistics(master).backoff_seconds == 10
         pauses = [after - before for before, after in pairwise(await read(master, "rung_at"))]
         assert all(0.2 <= each <= 10.3 for each in pauses)
-        assert bool(pauses) == (fault in ("body", "stays"))
+        assert bool(pauses) == (fault == "body")
         await submit(master, "set", 0.5)
         await asyncio.sleep(1)
         assert statistics(master).backoff_seconds == 0
@@ -99,7 +98,9 @@ def test_failing_timer_backs_off_warns_and_recovers(fault, text, caplog):
 
 
 @pytest.mark.slow
-def test_timer_whose_work_keeps_arriving_does_not_back_off():
+def test_timer_whose_work_keeps_arriving_does_not_back_off(monkeypatch):
+    trust_calls(monkeypatch, 0)
+
     async def scenario(cluster):
         master = cluster.machines["a"]
         while statistics(master).calls < 3:
@@ -109,7 +110,9 @@ def test_timer_whose_work_keeps_arriving_does_not_back_off():
     simulated(scenario, names="a")
 
 
-def test_timer_that_stayed_due_fails_no_more_once_a_call_clears_it():
+def test_timer_that_stayed_due_fails_no_more_once_a_call_clears_it(monkeypatch):
+    trust_calls(monkeypatch, 0)
+
     async def scenario(cluster):
         master = cluster.machines["a"]
         await submit(master, "set", 0, "stays")

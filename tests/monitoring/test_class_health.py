@@ -13,7 +13,7 @@ from clusterconsensus.cli.main import main as command_line
 from clusterconsensus.monitoring.health import findings
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.runtime.status import MethodStatistics, OutboxStatistics
-from tests.machine.alarms import Alarm, simulated, statistics, submit
+from tests.machine.alarms import Alarm, simulated, statistics, submit, trust_calls
 from tests.machine.deploys import LOG_ONLY
 from tests.monitoring.alerts import Alerts
 from tests.monitoring.shops import Shop, sell, shops
@@ -158,7 +158,9 @@ def test_missing_handler_is_reported_if_the_member_may_lead(healthy, role, prior
         pytest.param("stays", "it is still due after its call", marks=pytest.mark.slow),
     ],
 )
-def test_timer_is_reported_only_while_it_keeps_failing(fault, problem):
+def test_timer_is_reported_only_while_it_keeps_failing(fault, problem, monkeypatch):
+    trust_calls(monkeypatch, 0)
+
     async def scenario(cluster):
         master = cluster.machines["a"]
         await submit(master, "set", 0, fault)

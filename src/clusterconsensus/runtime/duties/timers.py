@@ -29,7 +29,12 @@ BACKLOG_REST_FACTOR = 3
 """That pause grows with the call's duration, so that other callers keep 75 % of the time."""
 FIRST_BACKOFF_SECONDS = 0.2
 MAX_PAUSE_SECONDS = 10.0
-"""The pause between the calls of a timer doubles up to this while it raises or gets nowhere."""
+"""The pause between the calls of a timer doubles up to this while it raises."""
+TRUSTED_CALLS = 500
+"""This many calls in a row count as progress although they show none, as when a heap gets a later
+deadline for each that it loses."""
+MAX_STALLED_PAUSE_SECONDS = 1.0
+"""Further such calls are failures. They may still do work, so their pause has a lower limit."""
 WARNING_SECONDS = 60.0
 """The shortest interval between two warnings about one timer."""
 
@@ -90,6 +95,8 @@ class _Caller:
         self._timer = timer
         self._course = Course()
         self._calls = 0
+        self._stalled_calls = 0
+        """How many calls in a row have left the timer due, with no less work."""
         self._failures = 0
         self._consecutive_failures = 0
         self._problem = ""
@@ -141,6 +148,7 @@ class _Caller:
         version = max(1, self._driver.parts.applier.version)
         may_call = self._member.is_master and version >= self._timer.since_version
         if not may_call:
+            self._stalled_calls = 0
             self._forget_failures()
             return None
         # A failing timer is still checked, so that its pause ends once it is no longer due.
@@ -152,11 +160,12 @@ class _Caller:
         self._calls += 1
         await self._member.submit([self.name, [], {}])
         progress = self._course.follow(self._timer.latest_step())
-        if progress is Progress.NONE:
+        self._stalled_calls = self._stalled_calls + 1 if progress is Progress.NONE else 0
+        if self._stalled_calls > TRUSTED_CALLS:
             self._on_failure(NO_PROGRESS)
-        else:
-            self._forget_failures()
-        return progress
+            return progress
+        self._forget_failures()
+        return Progress.PARTIAL if progress is Progress.NONE else progress
 
     async def _is_due(self, version: int) -> bool:
         environment = self._driver.parts.environment
@@ -185,6 +194,7 @@ class _Caller:
         single one, the method may have cleared its condition and then raised, as it may do again.
         """
         self._course.follow(None)
+        self._stalled_calls = 0
         if self._backoff_seconds > FIRST_BACKOFF_SECONDS:
             self._forget_failures()
         else:
@@ -208,7 +218,8 @@ class _Caller:
         self._consecutive_failures += 1
         self._problem = problem
         doubled_seconds = max(2 * self._backoff_seconds, FIRST_BACKOFF_SECONDS)
-        self._backoff_seconds = min(doubled_seconds, MAX_PAUSE_SECONDS)
+        max_seconds = MAX_STALLED_PAUSE_SECONDS if error is None else MAX_PAUSE_SECONDS
+        self._backoff_seconds = min(doubled_seconds, max_seconds)
         self._retry_at = now + self._backoff_seconds
         if now >= self._warned_at + WARNING_SECONDS:
             self._warned_at = now
@@ -217,7 +228,7 @@ class _Caller:
             self._driver.parts.logger.warning(
                 "the timer %s failed, and is retried with pauses of up to %g s: %s",
                 self.name,
-                MAX_PAUSE_SECONDS,
+                max_seconds,
                 printable(problem, LONGEST_ERROR),
                 exc_info=error,
             )
