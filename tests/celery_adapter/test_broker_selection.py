@@ -5,12 +5,13 @@ import logging
 from types import SimpleNamespace
 
 import pytest
-from celery import signals
+from celery import Celery, signals
 from celery.exceptions import ImproperlyConfigured
 from celery.worker import state
 from kombu import uuid
 
 from clusterconsensus.celery import stores
+from clusterconsensus.celery.beat import Scheduler
 from tests.celery_adapter.broker_readers import WEEK, Reader, keys
 from tests.celery_adapter.broker_site import application
 
@@ -64,12 +65,40 @@ def test_commands_and_events_reach_only_their_namespace(app, shop):
             assert [reader.next().payload["method"] for _ in range(2)] == [name, name]
 
 
-def test_key_prefix_of_redis_causes_one_warning_that_names_the_namespace(app, caplog):
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("path", "options", "named"),
+    [
+        ("/1", {}, "path '1'"),
+        ("/staging", {}, "path 'staging'"),
+        ("", {"transport_options": {"global_keyprefix": "shop"}}, "global_keyprefix"),
+        ("", {"virtual_host": "shop"}, "virtual_host"),
+    ],
+)
+def test_separator_of_another_broker_needs_a_namespace(app, caplog, path, options, named):
     stores.warn_once.cache_clear()
+    refusal = pytest.raises(ImproperlyConfigured, match=rf"{named}.*\?namespace=NAME")
+    with app.connection(f"clusterconsensus://{path}", **options) as connection, refusal:
+        connection.connect()
     for _ in range(2):
-        with app.connection(transport_options={"global_keyprefix": "shop"}) as connection:
+        with app.connection(f"clusterconsensus://{path}?namespace=shop", **options) as connection:
             connection.connect()
-    assert caplog.text.count("?namespace=NAME") == 1
+    assert caplog.text.count(named) == 1
+
+
+@pytest.mark.parametrize("path", ["/0", "//", "/%2F"])
+def test_default_path_and_a_path_of_results_keep_their_data(store, path):
+    with application(broker_url=f"clusterconsensus://{path}") as app:
+        app.conf.result_backend = "clusterconsensus:///1"
+        result = app.send_task("a")
+        app.backend.mark_as_done(result.id, 42)
+        assert store.queue("celery:celery").size() == store.range("celery/results/").count == 1
+
+
+def test_beat_refuses_a_path_of_the_result_backend_whose_store_it_uses(store):
+    app = Celery(broker="memory://", backend="clusterconsensus:///1", set_as_current=False)
+    with app, pytest.raises(ImproperlyConfigured, match="path '1'"):
+        Scheduler(app, lazy=True).last_runs  # noqa: B018 - the first use selects the store
 
 
 @pytest.mark.parametrize(("url", "count"), [(SHOP, 1), ("memory://", 0)])

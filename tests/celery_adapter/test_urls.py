@@ -4,6 +4,7 @@ import contextlib
 import os
 import random
 import sys
+import tempfile
 from unittest.mock import Mock, patch
 
 import pytest
@@ -67,6 +68,9 @@ def test_url_names_members_and_a_namespace(rest, addresses, namespace, caplog):
         ("?address=b", "'address' .* no port"),
         ("?address=", "'address'"),
         ("?namespace=", "'namespace'"),
+        ("?namspace=shop", "'namspace' .* unknown"),
+        ("?password=secret", "'password' .* remove it"),
+        ("a:1&namespace=shop", r"begin its parameters with '\?'"),
         ("?namespace=a/b", "'namespace' is 'a/b'"),
         ("?namespace=a:b", "'namespace' is 'a:b'"),
         ("?namespace=a%0A", r"'namespace' is 'a\\n'"),
@@ -96,8 +100,9 @@ def test_random_url_is_parsed_or_refused():
 
 @pytest.mark.parametrize("host", ["localhost:6379", "guest:secret@rabbit", "a,b", f"a;{URL}b"])
 @pytest.mark.parametrize("variable", ["CLUSTERCONSENSUS_ADDRESS", "CLUSTERCONSENSUS_DIRECTORY"])
-def test_variables_win_over_the_url_with_one_warning(host, variable, monkeypatch, caplog):
-    monkeypatch.setenv(variable, "/nowhere")
+def test_variables_win_over_the_url_with_a_warning(host, variable, monkeypatch, caplog, tmp_path):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setenv(variable, str(tmp_path / "nowhere"))
     for _ in range(2):
         assert access_for(URL + host).store is access_for(None).store
     [warning] = caplog.messages
@@ -111,14 +116,20 @@ def test_address_that_the_variables_also_name_causes_no_warning(monkeypatch, cap
     assert caplog.messages == []
 
 
-@pytest.mark.parametrize(("rest", "named"), [("/0", "'0'"), ("?namspace=shop", "'namspace'")])
-def test_path_or_unknown_parameter_separates_nothing_and_warns_once(rest, named, caplog):
-    for _ in range(2):
-        access = access_for(URL + rest)
-        assert (access.key_prefix, access.queue_name("a/%")) == ("celery/", "celery:a%2F%25")
-    [warning] = caplog.messages
-    assert named in warning
-    assert "namespace" in warning
+@pytest.mark.essential
+@pytest.mark.parametrize("other", [{"MEMBERS": "a=a:2"}, {"CLIENT": "a:1"}])
+def test_private_store_must_not_replace_the_members_of_the_url(monkeypatch, other):
+    monkeypatch.setenv("CLUSTERCONSENSUS_DIRECTORY", "/nowhere")
+    with pytest.raises(ImproperlyConfigured, match=r"CLUSTERCONSENSUS_DIRECTORY.*unset"):
+        access_for(URL + "a:1")
+    for name, value in other.items():
+        monkeypatch.setenv(f"CLUSTERCONSENSUS_{name}", value)
+    assert access_for(URL + "a:1").store is access_for(URL).store
+
+
+def test_name_of_a_queue_is_escaped():
+    access = access_for(URL)
+    assert (access.key_prefix, access.queue_name("a/%")) == ("celery/", "celery:a%2F%25")
 
 
 def test_namespace_is_visible_in_keys_and_queues():
@@ -145,7 +156,7 @@ def test_password_appears_in_no_report_of_a_worker(rest):
             stats = WorkerConnection(Mock()).info(Mock(connection=connection))
             shown = [stats, connection.info(), repr(connection), connection.clone().hostname]
             assert "a:1" in stats["broker"]["hostname"]
-            assert parse_url(connection.hostname).namespace == parse_url(URL + rest).namespace
+            assert connection.hostname.endswith("namespace=shop") == rest.endswith("shop")
         assert "secret" not in repr([*shown, app.bugreport()])
 
 
@@ -161,7 +172,7 @@ def test_password_appears_in_no_report_of_a_worker(rest):
 def test_description_names_the_store_in_use(variables, expected, monkeypatch):
     for name, value in variables.items():
         monkeypatch.setenv(f"CLUSTERCONSENSUS_{name}", value)
-    description = access_for(URL + "a:1?namespace=shop").describe()
+    description = stores.StoreAccess(parse_url(URL + "a:1?namespace=shop")).describe()
     assert description.startswith(f"the namespace 'shop' of {expected}")
 
 

@@ -60,7 +60,9 @@ class Scheduler(beat.Scheduler):
     @cached_property
     def last_runs(self) -> LastRuns:
         """The keys through which the beats agree."""
-        return LastRuns(access_for(_store_url_of(self.app)))
+        access = access_for(_store_url_of(self.app))
+        access.check_separation()
+        return LastRuns(access)
 
     def setup_schedule(self) -> None:
         """Load ``beat_schedule``, and add the cleanup that another result backend may need."""
