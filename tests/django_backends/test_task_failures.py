@@ -88,25 +88,6 @@ def test_discard_clears_the_alert_and_keeps_the_result(app):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("limit", [("MAX_KEPT", 2), ("MAX_KEPT_BYTES", 50_000)])
-def test_failures_above_a_limit_fire_the_alert_and_expire_with_other_results(
-    app, monkeypatch, limit
-):
-    monkeypatch.setattr(f"{RECORDS}.{limit[0]}", limit[1])
-    results = [failing(app, 1, "x" * 30_000) for _ in range(4)]
-    work(app)
-    assert len(listed()) == len(app.store.queue(QUEUE).dead()) == 4
-    app.store.advance(DAY + 60)
-    assert listed() == {each.id for each in results[:2]}
-    assert len(app.store.queue(QUEUE).dead()) == 2
-    failed_command("--retry", results[0].id)  # this makes room
-    later = failing(app, 1, "x" * 30_000)
-    work(app)
-    app.store.advance(DAY + 60)
-    assert listed() == {results[1].id, later.id}
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("ttl", [30 * DAY, None])
 def test_longer_result_ttl_also_applies_to_failures(app, ttl):
     with configured(RESULT_TTL=ttl):

@@ -84,17 +84,6 @@ async def test_sweep_closes_orphans_beyond_a_page_in_each_queue(cluster, monkeyp
 
 
 @in_virtual_time
-@pytest.mark.parametrize(("limit", "value"), [("MAX_KEPT", 2), ("MAX_KEPT_BYTES", 25_000)])
-async def test_failure_beyond_the_allowance_is_not_kept(cluster, limit, value, monkeypatch):
-    monkeypatch.setattr(records, limit, value)
-    jobs, task = app(cluster, fail, result_ttl=2)
-    added = await task.enqueue_many([("x" * 10_000,)] * 3)
-    async with jobs:
-        await asyncio.sleep(5)
-    assert [bool(await jobs.get_result(each.id)) for each in added] == [True, True, False]
-
-
-@in_virtual_time
 async def test_clear_frees_the_arguments_of_tasks_one_page_at_a_time(cluster):
     (jobs, task), count = app(cluster), cancellation.TASKS_PAGE + 1
     await task.enqueue_many([("argument",)] * count)

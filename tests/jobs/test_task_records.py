@@ -8,11 +8,12 @@ from datetime import date
 
 import pytest
 
+from clusterconsensus.feature_levels import TASK_RESERVE_LEVEL
 from clusterconsensus.jobs import Jobs, RetryLater, current_task
-from clusterconsensus.store import WaitTimeoutError, task_record
+from clusterconsensus.store import QuotaExceededError, WaitTimeoutError, task_record
 from clusterconsensus.store.model.operations import SetQuota
 from tests.jobs.virtual_tasks import app, bury, end_of, fail, keys, work
-from tests.store.virtual import in_virtual_time, stop
+from tests.store.virtual import in_virtual_time, run, stop
 
 RECORDS = "clusterconsensus.jobs.tasks.records"
 
@@ -146,8 +147,7 @@ async def test_clearing_keeps_the_arguments_of_a_task_that_a_worker_holds(cluste
 
 
 @in_virtual_time
-async def test_discarding_frees_the_allowance_and_the_arguments(cluster, monkeypatch, short_week):
-    monkeypatch.setattr(f"{RECORDS}.MAX_KEPT", 1)
+async def test_discarding_frees_the_arguments(cluster, short_week):
     jobs, task = app(cluster, fail, result_ttl=0)
     for _ in range(2):
         result = await task.enqueue("x" * 20_000)
@@ -274,8 +274,9 @@ async def test_unique_key_counts_within_each_queue(cluster):
     assert set(await keys(jobs)) == {"results"}
 
 
+@pytest.mark.essential
 @in_virtual_time
-async def test_running_task_holds_its_key_after_a_cancel_until_it_ends(cluster):
+async def test_unique_call_is_refused_until_a_cancelled_task_has_ended(cluster):
     async def slow():
         await asyncio.sleep(2)
 
@@ -283,9 +284,75 @@ async def test_running_task_holds_its_key_after_a_cancel_until_it_ends(cluster):
     result = await (task := task.using(unique="key")).enqueue()
     async with jobs:
         await asyncio.sleep(1)
-        assert (await result.cancel(), (await task.enqueue()).id) == (False, result.id)
+        assert not await result.cancel()
+        with pytest.raises(RuntimeError, match=f"{result.id}.*try again"):
+            await task.enqueue()
         await end_of(result)
-        assert (await task.enqueue()).id != result.id
+        second = await task.enqueue()
+        assert (second.id != result.id, await end_of(second)) == (True, "succeeded")
+
+
+@pytest.mark.essential
+@in_virtual_time
+async def test_empty_unique_key_is_accepted_only_without_arguments(cluster):
+    _, task = app(cluster)
+    task = task.using(unique="")
+    assert (await task.enqueue()).id == (await task.enqueue()).id
+    for call in (lambda: task.enqueue(7), lambda: task.enqueue(value=None)):
+        with pytest.raises(ValueError, match=r"unique is empty.*or None"):
+            await call()
+    await task.using(unique="key").enqueue(7)
+    assert await task.queue.size() == 2
+
+
+# -- many failures
+
+
+@pytest.mark.slow
+@in_virtual_time
+async def test_each_of_many_failures_outlasts_its_result_ttl(cluster):
+    jobs, task = app(cluster, fail, result_ttl=1)
+    added = await task.enqueue_many([()] * 1010)
+    await work(jobs, 60)
+    page = await task.queue.dead_letters(limit=1000)
+    assert len(page) + len(await task.queue.dead_letters(after=page[-1].id)) == 1010
+    assert (await jobs.get_result(added[-1].id)).status == "failed"
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+@in_virtual_time
+async def test_failures_leave_room_for_locks_and_other_queues(cluster):
+    jobs, task = app(cluster, fail, result_ttl=0)
+    await jobs.store.change(SetQuota(400_000))
+    async with jobs:
+        for size in [40_000] * 10 + [4000] * 10 + [0] * 10:
+            with contextlib.suppress(QuotaExceededError):
+                await task.enqueue("x" * size)
+            await asyncio.sleep(1)
+    large = "x" * 2000
+    for add in (task.enqueue(large), task.enqueue_many([(large,)] * 2)):
+        with pytest.raises(QuotaExceededError, match=r"only 375000 .* discard dead letters"):
+            await add
+    await jobs.store.queue("plain").put_many([large] * 2)
+    async with contextlib.AsyncExitStack() as stack:
+        for number in range(20):
+            await stack.enter_async_context(jobs.store.lock(str(number)))
+    records = task.internals.execution().records
+    failed, _ = await records.load((await jobs.results("failed"))[-1].id)
+    assert await records.add_if(failed.reopened(), 0, {}, {})  # as Django runs a task again
+    await task.queue.discard()
+    await task.enqueue(large)
+
+
+def test_task_of_an_older_log_may_take_the_reserve():
+    async def fill(cluster):
+        jobs, task = app(cluster)
+        await jobs.store.change(SetQuota(400_000))
+        await task.enqueue("x" * 390_000)
+        assert cluster.state.size_bytes > 390_000
+
+    run(fill, TASK_RESERVE_LEVEL - 1)
 
 
 # -- subtasks
