@@ -21,7 +21,7 @@ from clusterconsensus.store import Store
 from tests.participant.helpers import FAST, Cluster, Ports, cluster, run
 from tests.support.patience import until
 
-MEMBER = ["--cluster", "shop2", "--member", "n", "--address", "127.0.0.1:7001"]
+MEMBER = ["--cluster", "shop2", "--name", "n", "--address", "127.0.0.1:7001"]
 
 
 async def grown(base: Path, *, snapshot: bool = True, running: Any = None) -> None:
@@ -72,7 +72,7 @@ async def goes_on(base: Path, arguments: list[str], *expected: int) -> None:
     ports = Ports()
     held = Cluster(base, ports, FAST, "shop2")
     try:
-        who = ["--cluster", "shop2", "--member", "n", "--address", held.member("n").address]
+        who = ["--cluster", "shop2", "--name", "n", "--address", held.member("n").address]
         assert main([*arguments, *who]) == 0
         first = await held.start("n", directory=str(base / "made"))
         await held.has_master()
@@ -155,7 +155,7 @@ def set_variables(monkeypatch, variables):
         (f"{LISTED} NAME=b ADDRESS=admin:7200 LISTEN=0.0.0.0:2", "", "shop b h:2"),
         (f"{LISTED} CLUSTER=bank", "", "bank host h:3"),
         ("", "--name z --peer-address h:9", "shop z h:9"),
-        (f"{LISTED} NAME=b CLUSTER=shop", "--cluster bank --member a", "bank a h:1"),
+        (f"{LISTED} NAME=b CLUSTER=shop", "--cluster bank --name a", "bank a h:1"),
         (f"{LISTED} NAME=b", "--name z --peer-address h:9", "shop z h:9"),
         ("MEMBERS=invalid NAME=? CLUSTER=?", " ".join(MEMBER), "shop2 n 127.0.0.1:7001"),
         ("DIRECTORY=/data", "", "shop local 127.0.0.1:0"),
@@ -182,7 +182,7 @@ def test_new_cluster_defaults_to_the_variables_of_serve(
         (f"{LISTED} CLUSTR=shop", "", "mean CLUSTERCONSENSUS_CLUSTER?"),
         ("MEMBERS=a", "", "CLUSTERCONSENSUS_MEMBERS: invalid member"),
         ("DIRECTORY=/data NAME=a", "", "give --address,"),
-        ("DIRECTORY=/data", "--address h:1", "give --member,"),
+        ("DIRECTORY=/data", "--address h:1", "give --name,"),
         ("ADDRESS=h:7200 NAME=a CLUSTER=shop", "", "give --address,"),
     ],
 )
@@ -446,8 +446,8 @@ def test_full_disk_exits_with_4_and_leaves_no_partial_output(
         (["snapshot"], "ACTION"),
         (["snapshot", "save"], "FILE"),
         (["snapshot", "restore", "a", *MEMBER], "DIRECTORY"),
-        (["snapshot", "restore", "a", "b"], "give --member, --address"),
-        (["recover", "a", "b"], "give --member, --address"),
+        (["snapshot", "restore", "a", "b"], "give --name, --address"),
+        (["recover", "a", "b"], "give --name, --address"),
         (
             ["snapshot", "restore", "a", "b", "--cluster", "a b", *MEMBER[2:]],
             "--cluster: must be 1 to 64 letters, digits, '.', '_' or '-', not 'a b'",

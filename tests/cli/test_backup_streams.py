@@ -20,7 +20,7 @@ from tests.participant.helpers import FAST, cluster, run
 from tests.support.patience import PATIENCE
 from tests.system.cluster_lifecycle.served import PROGRAM, Served
 
-MEMBER = ["--cluster", "store", "--member", "a", "--address", "127.0.0.1:7001"]
+MEMBER = ["--cluster", "store", "--name", "a", "--address", "127.0.0.1:7001"]
 
 
 @pytest.fixture(autouse=True)

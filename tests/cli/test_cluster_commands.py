@@ -229,7 +229,7 @@ def test_backup_from_running_member_is_private_durable_and_restorable(
             status, _, err = await command("snapshot", "save", file)
             assert (status, "exists already" in err) == (2, True)
         directory = str(tmp_path / "restored")
-        restored = ("--cluster", "shop", "--member", "a", "--address", held.member("a").address)
+        restored = ("--cluster", "shop", "--name", "a", "--address", held.member("a").address)
         assert (await command("snapshot", "restore", file, directory, *restored))[0] == 0
         again = await held.start("a", directory=directory)
         assert await again.read(lambda book: book.items) == {"x": 7}

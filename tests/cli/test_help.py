@@ -43,9 +43,6 @@ def test_help_of_every_command_ends_with_examples_that_parse():
 @pytest.mark.parametrize(
     ("line", "name", "alias"),
     [
-        ("store {} emails", "requeue", "revive"),
-        ("serve {} b --members b=h:1 --directory d", "--name", "--member"),
-        ("snapshot restore f d {} b", "--member", "--name"),
         ("snapshot restore f d {} h:1", "--address", "--peer-address"),
         ("recover d e {} b", "--member", "--name"),
         ("recover d e {} h:1", "--address", "--peer-address"),

@@ -13,7 +13,7 @@ from clusterconsensus.storage import token_floor
 from clusterconsensus.store import CompactedError, Store
 from tests.participant.helpers import STEADY, Book, Ports, cluster, run
 
-WHO = ["--cluster", "shop", "--member", "a", "--address", "127.0.0.1:7001"]
+WHO = ["--cluster", "shop", "--name", "a", "--address", "127.0.0.1:7001"]
 
 
 class Issuer(Book):

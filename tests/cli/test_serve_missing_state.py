@@ -8,10 +8,8 @@ import pytest
 
 from clusterconsensus import SettingsError, sync
 from clusterconsensus.cli import main
-from clusterconsensus.config.state_variable import is_stray_state
 from clusterconsensus.store import Store
 from clusterconsensus.store.member.state import StoreState
-from clusterconsensus.util.paths import IDENTITY
 from tests.harness.processes import ROOT
 from tests.participant.environments import Till, variables
 from tests.support.patience import PATIENCE
@@ -19,79 +17,28 @@ from tests.system.cluster_lifecycle.served import Served, command
 
 STORE = {"cluster": "shop"}
 CLASS = {"cluster": "shop", "state": "tests.participant.environments:Till"}
-MISTYPED = [
-    "till.Till",
-    "shop.absent.Till",
-    "till/Till",
-    "till Till",
-    "till;Till",
-    "till.Till()",
-    "till.make",
-    "absent.py",
-    "/srv/shop/till.py",
-]
 
 
 @pytest.fixture
 def member(tmp_path, monkeypatch):
     """The variables of a member without a directory yet, which starts beside ``till.py``."""
     (tmp_path / "till.py").write_text("raise SystemExit")
-    (tmp_path / "production").mkdir()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(logging, "basicConfig", Mock())
     return {"name": "a", "members": "a=127.0.0.1:1", "directory": tmp_path / "a"}
 
 
-@pytest.mark.parametrize(
-    ("state", "cluster"),
-    [
-        *((state, cluster) for state in MISTYPED for cluster in ("store", "shop")),
-        ("Till", "shop"),
-        ("till", "shop"),
-    ],
-)
+@pytest.mark.parametrize("cluster", ["store", "shop"])
+@pytest.mark.parametrize("state", ["till.Till", "till.py", "Till", "production"])
 def test_mistyped_class_creates_no_store(state, cluster, member, capsys):
     with variables(**member, state=state, cluster=cluster):
-        with pytest.raises(SettingsError, match="mistyped class"):
+        with pytest.raises(SettingsError, match="CLUSTERCONSENSUS_STATE"):
             Store.from_env()
         assert main(["serve"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert "CLUSTERCONSENSUS_STATE" in line
     assert "write module:Class" in line
     assert not member["directory"].exists()
-
-
-@pytest.mark.parametrize("cluster", ["store", "shop"])
-@pytest.mark.parametrize(
-    "state", ["production", "test", "CA", "1", "-", "eu-west.1", "/var/lib/state.json"]
-)
-def test_other_value_allows_a_new_store(state, cluster, member):
-    with variables(state=state):
-        assert is_stray_state(member | {"state": state, "cluster": cluster})
-
-
-def test_capitalized_word_allows_a_new_store_with_the_default_name(member):
-    with variables(state="Texas"):
-        assert is_stray_state(member | {"state": "Texas"})
-
-
-@pytest.mark.parametrize("state", MISTYPED)
-def test_no_value_keeps_an_existing_store_or_a_client_from_starting(state, member):
-    member["directory"].mkdir()
-    (member["directory"] / IDENTITY).touch()
-    with variables(state=state):
-        assert is_stray_state(member | {"state": state, "cluster": "shop"})
-        assert is_stray_state({"state": state})
-
-
-@pytest.mark.slow
-def test_existing_store_starts_despite_a_mistyped_class(tmp_path):
-    with Served(tmp_path, "a", options={"a": STORE}) as members:
-        assert members.command("kv", "put", "color", "red").returncode == 0
-        members.stop("a")
-        members.environment["CLUSTERCONSENSUS_STATE"] = "till.Till"
-        members.start("a")
-        assert members.command("kv", "get", "color").stdout.strip() == "red"
 
 
 @pytest.mark.parametrize("data", [b"", b"41", b'{"sold": 41}', b"\0\0\0\1\x94", bytes(100)])

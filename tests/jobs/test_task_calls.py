@@ -328,7 +328,7 @@ async def test_wait_of_a_client_reports_a_replaced_store(tmp_path, how):
                 waits = [asyncio.create_task(each.wait(4 * PATIENCE)) for each in (saved, lost)]
                 await until(lambda: len(store.state.watches) == 4)
             if how != "empty":
-                who = ["--cluster", "store", "--member", "a", "--address", peer]
+                who = ["--cluster", "store", "--name", "a", "--address", peer]
                 await snapshot("restore", backup, new, *who, *[f"--{how}"] * (how != "restored"))
             async with served(new) as store, app(store)[0]:
                 first, second = await asyncio.gather(*waits, return_exceptions=True)

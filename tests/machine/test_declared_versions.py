@@ -406,7 +406,7 @@ def test_restored_backup_keeps_the_version(tmp_path):
     address, backup = f"127.0.0.1:{free_ports(1)[0]}", str(tmp_path / "backup")
     assert run(start(tmp_path / "old", Doubling())) == 2
     assert command_line(["snapshot", "save", str(tmp_path / "old"), backup]) == 0
-    new = ["--cluster", "c", "--member", "a", "--address", address]
+    new = ["--cluster", "c", "--name", "a", "--address", address]
     assert command_line(["snapshot", "restore", backup, str(tmp_path / "new"), *new]) == 0
     with pytest.raises(ReplayError, match=f"{OUTDATED} 2"):
         run(start(tmp_path / "new", Book()))

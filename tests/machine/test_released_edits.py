@@ -104,7 +104,7 @@ def test_directory_and_backups_pass_between_the_releases(released, tmp_path):
             directory = (tmp_path / "a").rename(tmp_path / f"directory-{count}")
             backup = tmp_path / f"backup-{count}"
             run(saver, "save", directory, backup)
-            identity = ["--cluster", "shop", "--member", "a", "--address", members.addresses["a"]]
+            identity = ["--cluster", "shop", "--name", "a", "--address", members.addresses["a"]]
             run(restorer, "restore", backup, tmp_path / "a", *identity)
             members.start("a", restorer, 1)
             assert members.currencies("a") == ["EUR"]

@@ -130,10 +130,7 @@ def test_the_reference_has_every_public_name() -> None:
         "__version__",
         "Store",
     }
-    assert set(store.__all__) - generated(page("reference/api-store")) == {
-        "Verbs",
-        "Window",
-    }  # aliases
+    assert set(store.__all__) <= generated(page("reference/api-store"))
     pages = page("reference/api") + page("reference/api-store")
     assert [name for name in sync.__all__ if f"::: clusterconsensus.sync.{name}" not in pages] == []
 

@@ -494,7 +494,7 @@ def test_offline_commands_warn_about_the_directory_of_a_diverged_member(tmp_path
             return {name: members.directory(name) for name in "bc"}
 
     for name, directory in run(main()).items():
-        new = ["--cluster", "shop", "--member", "n", "--address", "127.0.0.1:1"]
+        new = ["--cluster", "shop", "--name", "n", "--address", "127.0.0.1:1"]
         for arguments in (
             ["snapshot", "save", str(directory), str(tmp_path / f"{name}.snap")],
             ["recover", str(directory), str(tmp_path / "new"), *new],

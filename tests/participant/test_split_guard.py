@@ -112,7 +112,7 @@ def test_old_majority_does_not_stop_its_successor(tmp_path, origin):
             if origin == "restored":
                 backup, snapshot = str(tmp_path / "backup"), partial(asyncio.to_thread, cli)
                 assert await snapshot(["snapshot", "save", held.directory("b"), backup]) == 0
-                who = ["--cluster", "shop", "--member", "a", "--address", held.member("a").address]
+                who = ["--cluster", "shop", "--name", "a", "--address", held.member("a").address]
                 assert (
                     await snapshot(["snapshot", "restore", backup, held.directory("a"), *who]) == 0
                 )

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from clusterconsensus import ConsensusError, sync
-from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store import BaseStore
 from clusterconsensus.store.lazy import LazyStore
 from clusterconsensus.store.model import operations as op
@@ -183,18 +183,6 @@ def test_options_pass_through_a_blocking_lazy_shared_store(tmp_path, monkeypatch
     monkeypatch.setenv("CLUSTERCONSENSUS_DIRECTORY", str(tmp_path))
     with sync.Store.from_env(shared=True, lazy=True) as store:
         finish(check(store, wrapped(store).started))
-
-
-def test_timeout_reaches_each_step_that_replaces_an_operation_for_old_members():
-    async def main(cluster):
-        store = cluster.process()
-        requests, options = Requests(store), {"timeout": TIMEOUT}
-        for row in ROWS:
-            if row.recipe != "cache":  # old members have no caches
-                async with row.called(store, next(NAMES), options, requests.clear):
-                    requests.check(options, row.path)
-
-    run(main, OLDEST_LEVEL)
 
 
 def test_timeout_reaches_the_later_requests_of_a_call():

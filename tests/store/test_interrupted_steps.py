@@ -1,7 +1,6 @@
 """A call of several steps stays correct if time runs out, or others write, between two of them."""
 
 import asyncio
-import math
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -134,17 +133,6 @@ async def test_cache_replaces_only_an_existing_entry_and_splits_what_cannot_fit(
     await cache.set({key: bytes(2000) for key in "abc"})
     assert [await replace_entry(cache, key, b"new", None) for key in (b"a", b"c")] == [False, True]
     assert await cache.get(list("abc")) == {b"c": b"new"}
-
-
-@in_virtual_time
-async def test_counter_estimates_its_time_left_if_its_member_cannot_report_it(cluster):
-    store = await lazy.LazyStore(cluster.process).__aenter__()
-    expiring, lasting = store.counter("e", ttl=7), store.counter("l")
-    assert await expiring.seconds_left() == 0
-    await asyncio.gather(expiring.add(), lasting.add())
-    assert (await expiring.seconds_left(), await lasting.seconds_left()) == (7, math.inf)
-    with pytest.raises(errors.UnsupportedOperationError):
-        await store.counter("e").seconds_left()
 
 
 @in_virtual_time

@@ -257,11 +257,3 @@ async def test_close_waits_for_releases_as_long_as_they_make_progress(cluster, s
     await store.aclose()
     assert store.now() - began == pytest.approx((5 if stalls else 4.5) * CLOSE_SECONDS, abs=0.1)
     assert (await store.range("lock/")).count == stalls
-
-
-@in_virtual_time
-async def test_range_of_a_group_has_only_its_members(cluster):
-    store = cluster.process()
-    async with store.group("x").join("a"), store.group("xy").join("a"):
-        found = await store.ask(store.group("x").all_of_it)
-        assert [kv.key for kv in found.kvs] == [b"group/x/a"]

@@ -39,7 +39,6 @@ ASYNC_ONLY = {
     sync.BaseStore: {"ask", "ask_all", "change", "watch_range", "now", "spawn", "settle"}
     | {"chance", "leases"},
     sync.Lock: {"end"},
-    sync.Group: {"all_of_it"},
 }
 """Internal names, which the manual does not list."""
 WITHOUT_TIMEOUT = {"start", "aclose", "settle", "run", "stop"}

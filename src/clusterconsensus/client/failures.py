@@ -28,7 +28,7 @@ Failures = Mapping[str, Exception]
 def has_no_cluster(failure: Exception | None) -> bool:
     """Return whether a refusal came from a process that has not joined or started the cluster.
 
-    That has the code of the base class in all versions; older clients would not retry a new code.
+    Such a refusal has no error code of its own.
     """
     return type(failure) is NotAppliedError
 

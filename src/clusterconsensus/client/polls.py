@@ -68,8 +68,8 @@ class Polls:
         """The watches that are in no poll."""
         self._lanes: list[_Batch | None] = [None] * len(LANE_SECONDS)
         self._single_polls: dict[int, asyncio.Task[None]] = {}
-        """By the ``id`` of its group, each poll that an older member holds for only one query. It
-        ends with its last watch, because many abandoned ones would use up that member's slots."""
+        """By the ``id`` of its group, each poll for only one query, which a low size limit forces.
+        It ends with its last watch, because many abandoned ones would use up the member's slots."""
         self._is_dispatch_due = False
         self._wake_pause = asyncio.Lock()
         self.tasks: set[asyncio.Task[None]] = set()

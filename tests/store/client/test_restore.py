@@ -30,7 +30,7 @@ def test_a_client_follows_a_restore_after_one_error(tmp_path):
             async with served(old) as old_id:
                 before, watch = await client.put("k", "1"), client.watch("k")
                 lease = await client.lease(600).__aenter__()
-            who = ["--cluster", "store", "--member", "a", "--address", peer]
+            who = ["--cluster", "store", "--name", "a", "--address", peer]
             for words in (["save", old, backup], ["restore", backup, new, *who]):
                 assert await asyncio.to_thread(cli, ["snapshot", *words]) == 0
             async with served(new), StoreClient(address, cluster_id=old_id) as pinned:

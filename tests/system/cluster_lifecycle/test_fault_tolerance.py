@@ -69,7 +69,7 @@ class Started(Served):
         self.must("snapshot", "save", str(base / "backup"))
         self.kill("a")
         shutil.rmtree(self.directories["a"])
-        names = ("--cluster", "store", "--member", "a", "--address", self.addresses["a"])
+        names = ("--cluster", "store", "--name", "a", "--address", self.addresses["a"])
         self.must("snapshot", "restore", str(base / "backup"), str(self.directories["a"]), *names)
         self.start("a")
         self.must("kv", "get", "color")
@@ -135,7 +135,7 @@ def test_member_that_a_restore_retired_is_missing_until_it_is_added(tmp_path):
         for name in "abcd":
             served.kill(name)
             shutil.rmtree(served.directories[name])
-        names = ("--cluster", "store", "--member", "a", "--address", served.addresses["a"])
+        names = ("--cluster", "store", "--name", "a", "--address", served.addresses["a"])
         directory = str(served.directories["a"])
         served.must("snapshot", "restore", str(tmp_path / "backup"), directory, *names)
         served.start(*"abc")

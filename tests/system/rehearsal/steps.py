@@ -191,7 +191,7 @@ class Operator:
         for cluster, backup in self._backups.items():
             self._a.shell(
                 *("clusterconsensus", "snapshot", "restore", backup, self._a.data / cluster),
-                *("--cluster", cluster, "--member", "a"),
+                *("--cluster", cluster, "--name", "a"),
                 *("--address", self._a.address(PORTS[cluster])),
             )
         self._a.start()

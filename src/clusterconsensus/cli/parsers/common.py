@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from clusterconsensus.command_line.values import argument, path
@@ -54,7 +54,6 @@ def add_with_variable(
     default: str | None = None,
     *,
     required: bool = False,
-    aliases: Sequence[str] = (),
     **more: Any,
 ) -> None:
     """Add an option that defaults to its ``CLUSTERCONSENSUS_*`` variable, and then to ``default``.
@@ -68,7 +67,6 @@ def add_with_variable(
 
     action = parser.add_argument(
         flag_of(option),
-        *aliases,
         default=preset or default,
         required=required and not preset,
         **more,

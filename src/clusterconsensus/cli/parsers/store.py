@@ -75,9 +75,7 @@ def add_to(commands: Commands) -> None:
     )
     _add_queue(parser)
 
-    parser = add(
-        "requeue", "put one or all dead letters of a queue back into it", aliases=["revive"]
-    )
+    parser = add("requeue", "put one or all dead letters of a queue back into it")
     parser.set_defaults(action="requeue")
     _add_queue(parser)
     parser.add_argument("id", nargs="?", metavar="ID", help="id of an entry or task (default: all)")

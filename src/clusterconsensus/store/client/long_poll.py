@@ -1,4 +1,4 @@
-"""Watches without a stream: at a member below feature level 4, or behind a proxy that buffers.
+"""Watches without a stream: behind a proxy that buffers, or at a bare ``StoreState``.
 
 One long poll covers the smallest range that contains all watches, and the client sorts out the
 events. That may transfer events that no watch wants, but takes one connection for any number of
@@ -86,8 +86,7 @@ def _deliver_by_range(
     """
     revisions: list[int] = []  # the revision of each item of ``events``
     events: list[Event] = []
-    # An older member may report a revision twice; the dict keeps one.
-    for revision, its_events in dict(result.revisions).items():
+    for revision, its_events in result.revisions:
         revisions += [revision] * len(its_events)
         events += its_events
     if not events:

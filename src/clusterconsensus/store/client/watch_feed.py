@@ -1,8 +1,8 @@
 """Supplies all watches of a ``StoreClient`` from one member at a time.
 
 One task holds one stream while there are watches. It moves to the next member if the stream fails
-or misses its heartbeats. A member of an earlier version has no streams, and is long-polled instead.
-So is an address that answers polls but no stream, as a proxy that buffers responses does.
+or misses its heartbeats. A participant with a bare ``StoreState`` has no streams, and is polled
+instead. So is an address that answers polls but no stream, as a proxy that buffers responses does.
 
 Silence may also mean that all members are slow. After a timeout, a ping therefore finds the member
 that responds first, and its response time extends the patience. A silent stream stays open during
@@ -208,7 +208,7 @@ class WatchFeed:
 
     def _is_permanent(self, error: ConsensusError) -> bool:
         """Return whether a member's error must end all watches, because no retry can succeed."""
-        if type(error) is ConsensusError:  # that is how an old member refuses to update a stream
+        if type(error) is ConsensusError:  # a member without streams refuses an update so
             return False
         may_succeed_elsewhere = error.retryable or isinstance(error, MEMBER_ERRORS)
         return not may_succeed_elsewhere or self._failover.are_all_foreign(self._failures)
@@ -277,7 +277,7 @@ class WatchFeed:
                     self._send_updates(address, stream_name),
                 )
                 return
-        # The member refused the request as bad: it runs an earlier version, which has no streams.
+        # The member refused the request as bad: a bare ``StoreState`` has no streams.
         await self._poll(address)
 
     def _take_request(self, name: str, *, open: bool = False) -> bytes:
@@ -444,8 +444,8 @@ class WatchFeed:
     async def _poll(self, address: str) -> None:
         """Long-poll a member in place of a stream, until a stream is worth another attempt.
 
-        Polling serves a member that is too old for streams, or an address at which a stream sent no
-        data. Also returns once no watch is left.
+        Polling serves a member without streams, or an address at which a stream sent no data.
+        Also returns once no watch is left.
         """
         subscriptions = self.subscriptions
         failover = self._failover
@@ -464,13 +464,7 @@ class WatchFeed:
                 await _race(poll_once(failover.election_seconds / 2), self._has_updates.wait())
             now = asyncio.get_running_loop().time()
             # If no time is set for this address, a stream is due after the first pass.
-            is_stream_due = now >= self._poll_until.get(address, ONE_POLL_ONLY)
-            # A member that reports no cluster id is too old for streams.
-            if (
-                is_stream_due
-                and failover.cluster.info is not None
-                and failover.cluster.info.cluster_id
-            ):
+            if now >= self._poll_until.get(address, ONE_POLL_ONLY):
                 self._poll_until.pop(address, None)
                 # Record that the member is alive. If the next stream sends no data, ``_follow``
                 # then concludes that a proxy buffers it.

@@ -44,9 +44,6 @@ GRACE_SECONDS = 3.0
 CHECKPOINT_SECONDS = 10.0
 """The longest interval between checkpoints. A new master starts at a second and doubles it."""
 
-LEVEL_4_CHECKPOINT_SECONDS = 300.0
-"""The same below feature level 5, where each round logs the age of every old lease again."""
-
 PAUSE_SECONDS = 0.05
 """The minimum time between checkpoints, unless the last one left a backlog."""
 
@@ -367,20 +364,17 @@ class LeaseExpiry:
         if master_since is None or self._unscheduled_ids or now < self._no_checkpoint_before:
             return []
 
-        # Start the next round if it is time, or early if too many leases have local timers. Feature
-        # level 4 has no deadlines and must log each age again in every round, so rounds are rare.
-        interval = CHECKPOINT_SECONDS if leases.uses_deadlines else LEVEL_4_CHECKPOINT_SECONDS
-        # The next round may have been planned with the longer of the two intervals.
-        self._next_round_at = min(self._next_round_at, now + interval)
+        # Start the next round if it is time, or early if too many leases have local timers.
         starts_round = not self._ids_left_in_round and (
             now >= self._next_round_at or self._has_too_many_timers
         )
         if starts_round:
-            self._start_round(now, master_since, interval)
+            self._start_round(now, master_since)
 
         # A lease that was recently renewed under this master probably has a live holder, so its age
         # is not logged, unless the number of timers must be reduced.
-        renewal_cutoff = now if self._has_too_many_timers else max(master_since, now - interval)
+        recent_since = max(master_since, now - CHECKPOINT_SECONDS)
+        renewal_cutoff = now if self._has_too_many_timers else recent_since
         ages = self._next_ages(now, renewal_cutoff)
 
         if self._earliest_deadline_at <= now:
@@ -393,10 +387,10 @@ class LeaseExpiry:
             return [self._make_checkpoint(now, ages)]
         return []
 
-    def _start_round(self, now: float, master_since: float, longest_interval: float) -> None:
+    def _start_round(self, now: float, master_since: float) -> None:
         """List the leases that the next checkpoints must consider, and plan the round after."""
         # A new master starts with rounds a second apart, and doubles that up to the interval.
-        self._next_round_at = now + min(max(1.0, now - master_since), longest_interval)
+        self._next_round_at = now + min(max(1.0, now - master_since), CHECKPOINT_SECONDS)
         self._ids_left_in_round = list(self._timers)[::-1]  # batches are taken from the end
 
     def _make_checkpoint(self, now: float, ages: tuple[_LeaseAge, ...]) -> CheckpointLeases:

@@ -60,7 +60,7 @@ class Hello(msgspec.Struct, frozen=True):
     network: str = ""
     """Its network namespace, or "" if that is unknown."""
     can_offer: bool = False
-    """Whether its version responds to ``Wanted``."""
+    """Always set: the member process of 0.16.0 sends ``Wanted`` only if it is."""
 
 
 class Offer(msgspec.Struct, frozen=True, tag="offer"):

@@ -160,8 +160,8 @@ class Roster:
             if self.is_in_same_network(hello)
         }
         asked = in_same_network or self.workers
-        if not asked or not all(hello.can_offer for hello in asked.values()):
-            return True  # none remains, or one is too old to respond and is assumed to be able
+        if not asked:
+            return True
         self.offered.clear()
         # ``Wanted`` names a problem that the worker must not have. A worker whose code is still
         # installed responds, which sets ``offered``.
