@@ -116,7 +116,7 @@ def test_stale_master_status_is_dropped_after_reconnecting() -> None:
 
 
 @pytest.mark.parametrize("level", [2, FEATURE_LEVEL - 1, FEATURE_LEVEL])
-def test_headline_shows_unfinished_upgrade_unless_a_silent_member_explains_the_level(level):
+def test_headline_shows_unfinished_upgrade_also_while_a_member_is_silent(level):
     view = ClusterView()
     for name in "ab":
         data = state(name, "a", "a", "b")
@@ -124,7 +124,7 @@ def test_headline_shows_unfinished_upgrade_unless_a_silent_member_explains_the_l
         view.take("state", data)
     assert (f"feature level {level} of" in headline(view).plain) == (level < FEATURE_LEVEL)
     view.take("silent", {"cluster": "shop", "member": "b", "reason": "Connection refused"})
-    assert ("feature level" in headline(view).plain) == (2 < level < FEATURE_LEVEL)
+    assert ("feature level" in headline(view).plain) == (level < FEATURE_LEVEL)
 
 
 def view_with(**findings):

@@ -13,7 +13,7 @@ from clusterconsensus import (
 )
 from clusterconsensus.jobs import orphaned_claims
 from clusterconsensus.jobs.tasks.store_calls import drive
-from clusterconsensus.store import QuotaExceededError, UnsupportedOperationError
+from clusterconsensus.store import QuotaExceededError
 from clusterconsensus.store.model.atomic_operations import Finish, Reject
 from clusterconsensus.sync.wrapper import wrapped
 from tests.django_backends import task_app
@@ -107,16 +107,6 @@ def test_acknowledgement_is_repeated_after_a_passing_error(app, monkeypatch, sig
     task_app.work(app)
     assert (refreshed(result).status, app.calls, errors) == ("SUCCESSFUL", [[]], [])
     assert [status for _, status in signalled] == ["READY", "RUNNING", "SUCCESSFUL"]
-
-
-def test_outcome_is_saved_if_the_members_cannot_acknowledge_with_it(app, monkeypatch):
-    async def refuse(*arguments, **options):
-        raise example(UnsupportedOperationError)
-
-    monkeypatch.setattr(type(wrapped(app.store.queue(QUEUE))), "finish", refuse)
-    result = app.echo.enqueue()
-    task_app.work(app)
-    assert (refreshed(result).status, app.calls, len(keys(app))) == ("SUCCESSFUL", [[]], 1)
 
 
 @pytest.mark.parametrize("error", LASTING)

@@ -153,13 +153,12 @@ def test_program_that_loads_only_once_fails_with_the_remedy(system, is_signalled
     return None if is_signalled else 1
 
 
-@pytest.mark.parametrize(("fields", "message"), [({"can_retire": True}, "retire"), ({}, None)])
 @scenario
-def test_first_child_of_a_program_without_queues_is_ended_once(system, fields, message):
+def test_first_child_of_a_program_without_queues_is_ended_once(system):
     first = system.children[0]
-    first.report(started=PROGRAM | {"queues": 0, "schedules": 3}, **fields)
+    first.report(started=PROGRAM | {"queues": 0, "schedules": 3})
     yield 1
-    assert (first.messages(), first.signals()) == ([[], message], [])
+    assert (first.messages(), first.signals()) == ([[], "retire"], [])
     first.exit(0)
     yield 1
     assert (len(system.children), system.log) == (2, [])
@@ -290,13 +289,11 @@ def test_ticks_that_fit_their_period_all_run_in_few_processes(
 
 
 @pytest.mark.parametrize(
-    ("start_seconds", "fields", "is_retired"),
-    [(0, {"can_retire": True}, True), (5, {"can_retire": True}, False), (0, {}, False)],
-    ids=["quick start", "slow start", "older child"],
+    ("start_seconds", "is_retired"), [(0, True), (5, False)], ids=["quick start", "slow start"]
 )
 @scenario
 def test_spare_process_ends_only_if_that_cannot_cost_a_tick(
-    system, monkeypatch, start_seconds, fields, is_retired
+    system, monkeypatch, start_seconds, is_retired
 ):
     monkeypatch.setattr(tick_load, "SPARE_SECONDS", 5)
     program = PROGRAM | {"schedules": 2}
@@ -307,7 +304,7 @@ def test_spare_process_ends_only_if_that_cannot_cost_a_tick(
     yield tick_load.LONG_TICK_SECONDS + 1
     first, second = system.children[2:]
     for child in (first, second):
-        child.report(started=program, **fields)
+        child.report(started=program)
     yield 4
     assert first.messages() == second.messages() == [[]]
     yield 2
@@ -324,7 +321,7 @@ def test_idle_children_are_not_retired_while_one_is_missing(system):
         yield tick_load.LONG_TICK_SECONDS + 1
     first, second, third = system.children[2:]
     for child in (first, second):
-        child.report(started=program, can_retire=True)
+        child.report(started=program)
     third.exit(1)
     yield 1
     assert first.messages() == second.messages() == [[]]

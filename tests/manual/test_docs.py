@@ -23,6 +23,7 @@ import pytest
 import clusterconsensus
 from clusterconsensus import ConsensusError, Settings, errors, store, sync
 from clusterconsensus.cli.main import build_parser
+from clusterconsensus.store.model import errors as store_errors
 from tests.harness.async_processes import async_process
 from tests.harness.ports import free_ports
 from tests.harness.processes import ROOT
@@ -83,7 +84,7 @@ def error_classes(module: object = errors) -> dict[str, type[ConsensusError]]:
 
 def test_every_error_is_documented_with_its_attributes() -> None:
     text = page("reference/errors")
-    classes = error_classes() | error_classes(store.errors)
+    classes = error_classes() | error_classes(store_errors)
     assert entries(text).keys() == classes.keys()
     for section in text.split("\n#"):
         heading = section.partition("\n")[0].strip("# ").lower()

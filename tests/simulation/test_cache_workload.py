@@ -79,11 +79,11 @@ BUGS = {
         "applied twice",
         "store/caller/connection.py",
         "Internals.atomic",
-        "result = await store.change(change, timeout=remaining())",
+        "result = await self.store.change(change, timeout=timeout)",
         "try:\n"
-        "    result = await store.change(change, timeout=remaining())\n"
+        "    result = await self.store.change(change, timeout=timeout)\n"
         "except OutcomeUnknownError:\n"
-        "    result = await store.change(change)",
+        "    result = await self.store.change(change)",
     ),
     "timeout is reported as a refusal": bug(
         "refused, but applied",

@@ -172,9 +172,9 @@ async def test_reset_of_a_right_clock_writes_nothing(clocks):
 
 @on("ab")
 async def test_reset_is_refused_below_its_feature_level(clocks, monkeypatch):
-    monkeypatch.setattr("clusterconsensus.consensus.acceptor.FEATURE_LEVEL", 4)
+    monkeypatch.setattr("clusterconsensus.consensus.membership.RESET_LEVEL", 1000)
     await asyncio.sleep(1)
-    with pytest.raises(MembershipError, match="needs feature level 5"):
+    with pytest.raises(MembershipError, match="needs feature level"):
         await clocks.reset("a")
 
 

@@ -14,11 +14,11 @@ from clusterconsensus import (
     RemovedError,
     SettingsError,
 )
+from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_MEMBER_LEVEL
 from clusterconsensus.monitoring.metrics import METRICS
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from clusterconsensus.store import Put, Store
 from clusterconsensus.store.model import errors, limits
-from clusterconsensus.store.model.operations import SetQuota
 from tests.monitoring.alerts import Alerts
 from tests.participant.helpers import Ports, run
 from tests.support.patience import until
@@ -113,27 +113,12 @@ def test_watch_reports_a_stale_member_and_continues_afterwards(stores, monkeypat
     run(main())
 
 
-def test_new_operation_stays_out_of_the_log_while_a_member_is_older(stores, monkeypatch):
-    monkeypatch.setattr("clusterconsensus.consensus.acceptor.FEATURE_LEVEL", 3)
-
-    async def main():
-        async with stores("ab", quota_bytes=10) as members:
-            for store in members:
-                await store.put("k", "v")
-                with pytest.raises(errors.UnsupportedOperationError):
-                    await store.change(SetQuota(1))
-                await store.get("k")
-                assert store.state.quota_bytes == 0
-
-    run(main())
-
-
 @pytest.mark.slow
 def test_rise_of_the_feature_level_is_logged_once_per_member(stores, monkeypatch, caplog):
     caplog.set_level("INFO", "clusterconsensus")
 
     async def main():
-        for level in (3, 4):
+        for level in (OLDEST_MEMBER_LEVEL, FEATURE_LEVEL):
             monkeypatch.setattr("clusterconsensus.consensus.acceptor.FEATURE_LEVEL", level)
             async with stores("ab") as members:
                 for store in members:
@@ -141,7 +126,8 @@ def test_rise_of_the_feature_level_is_logged_once_per_member(stores, monkeypatch
                     await store.get("k")
 
     run(main())
-    assert caplog.text.count("rose from") == caplog.text.count("rose from 3 to 4") == 2
+    rise = f"rose from {OLDEST_MEMBER_LEVEL} to {FEATURE_LEVEL}"
+    assert caplog.text.count("rose from") == caplog.text.count(rise) == 2
 
 
 @pytest.mark.slow

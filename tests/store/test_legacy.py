@@ -6,10 +6,10 @@ from contextlib import suppress
 import pytest
 
 from clusterconsensus.runtime.applier import ResultTooLargeError
-from clusterconsensus.state import Context, hooks_of, whole
+from clusterconsensus.state import Context, whole
 from clusterconsensus.store import Delete, Put, Range, StoreState, Transaction
-from clusterconsensus.store.model.errors import InvalidOperationError, UnsupportedOperationError
-from clusterconsensus.store.model.operations import CheckpointLeases, GrantLease, SetQuota
+from clusterconsensus.store.model.errors import InvalidOperationError
+from clusterconsensus.store.model.operations import GrantLease
 from tests.store.random_changes import (
     legacy_digest,
     level_4_digest,
@@ -109,20 +109,6 @@ def test_half_applied_transaction_is_not_undone_by_a_later_refusal():
             each.apply(Put(b""), NEW)
         assert (each.query(Range(b"a", b"z")).count, each.space.revision) == (1, 2)
         assert each.size_bytes == 301
-
-
-@pytest.mark.parametrize(
-    ("change", "error"),
-    [
-        (HALF_APPLIED, InvalidOperationError),
-        (SetQuota(1), UnsupportedOperationError),
-        (CheckpointLeases(()), UnsupportedOperationError),
-    ],
-)
-def test_change_that_harms_older_members_is_not_admitted(change, error):
-    hooks_of(StoreState()).admit(change, 4)
-    with pytest.raises(error, match="feature level 4"):
-        hooks_of(StoreState()).admit(change, 3)
 
 
 def test_store_above_the_default_quota_can_double_after_the_upgrade(monkeypatch):

@@ -87,10 +87,10 @@ async def test_delayed_entry_of_one_of_many_queues_is_taken_over_when_it_is_due(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("legacy", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_more_queues_than_fit_into_one_read_are_taken_over_in_time(legacy):
+@pytest.mark.parametrize("is_bare", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_more_queues_than_fit_into_one_read_are_taken_over_in_time(is_bare):
     async def main(rig):
-        [store] = await rig.cluster("a", legacy=legacy)
+        [store] = await rig.cluster("a", is_bare=is_bare)
         count = MAX_OPERATIONS + 2
         frozen_client = await rig.client()
         frozen = await waiting(frozen_client, count)
@@ -102,7 +102,7 @@ def test_more_queues_than_fit_into_one_read_are_taken_over_in_time(legacy):
         await asyncio.gather(*(queue.put("") for queue in queues(store, count)[-30:]))
         client.sent.clear()
         await asyncio.wait_for(asyncio.gather(*live[-30:]), TAKEOVER_SECONDS)
-        if not legacy:  # there, watches and claims are reads too
+        if not is_bare:  # there, watches and claims are reads too
             assert client.sent["read"] < 50, "only the neglected queues are read one by one"
         await stop(*frozen, *live)
 

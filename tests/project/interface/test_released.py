@@ -1,4 +1,4 @@
-"""The interface of every release still exists, with compatible signatures."""
+"""The interface of the last release still exists, with compatible signatures."""
 
 from __future__ import annotations
 
@@ -7,19 +7,12 @@ from itertools import takewhile
 
 import pytest
 
-from tests.project.interface.offered import RELEASED, offered, released_names
-
-FORWARDED_OPTIONS = {
-    "Store": ["transport=...", "settings=...", "event_handler=...", "environment=..."],
-    "SharedStore": ["window=...", "quota_bytes=...", "tls=...", "event_handler=..."],
-    "StoreClient": ["*", "tls=...", "timeout=...", "name=..."],
-}
-"""The arguments that ``**options`` of these classes accepted in the release."""
+from tests.project.interface.offered import RELEASED, offered
 
 
 @pytest.mark.essential
 def test_released_interface_is_still_available() -> None:
-    now = asyncio.run(offered(released_names()))
+    now = asyncio.run(offered())
     parts = RELEASED.read_text().strip().split("\n\n")
     assert len(parts) == len(now)
     for part in parts:
@@ -32,14 +25,8 @@ def broken(released: list[str], offered: list[str]) -> list[str]:
     was, now = split(released), split(offered)
     now = inherited(now) | now
     faults = [f"{name}: gone" for name in was if name not in now]
-    for line in released:  # a name has one line for each signature that was released
-        ((name, arguments),) = split([line]).items()
-        if name not in now:
-            continue
-        forwarded = FORWARDED_OPTIONS.get(name.rpartition(".")[2])
-        if arguments and forwarded and arguments[-1] == "**options":
-            arguments = [*arguments[:-1], *forwarded]
-        faults += [f"{name}: {fault}" for fault in misfits(arguments, now[name])]
+    for name in was.keys() & now.keys():
+        faults += [f"{name}: {fault}" for fault in misfits(was[name], now[name])]
     # Users implement protocols themselves, so a new protocol member breaks their classes.
     protocols = {name.removesuffix(" is Protocol") for name in was if name.endswith(" is Protocol")}
     faults += [
@@ -126,10 +113,6 @@ def unnamed(arguments: dict[str, str]) -> set[str]:
 )
 def test_incompatible_signature_change_is_detected(was: str, now: str, fault: str) -> None:
     assert broken([was], [now]) == ([fault] if fault else [])
-
-
-def test_every_released_signature_of_a_name_is_checked() -> None:
-    assert broken(["f(a, b=...)", "f(a)"], ["f(a)"]) == ["f: b is gone"]
 
 
 def test_inherited_method_is_not_reported_as_removed() -> None:

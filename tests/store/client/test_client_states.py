@@ -112,8 +112,8 @@ def test_reader_that_keeps_up_stays_subscribed_and_reads_nothing_after_its_close
     with_client(test)
 
 
-@pytest.mark.parametrize("legacy", [False, True], ids=["stream", "long poll"])
-def test_each_watch_gets_its_own_events_and_a_compacted_one_fails_alone(legacy):
+@pytest.mark.parametrize("is_bare", [False, True], ids=["stream", "long poll"])
+def test_each_watch_gets_its_own_events_and_a_compacted_one_fails_alone(is_bare):
     async def test(member, client):
         await member.compact(await member.put("first", ""))
         await member.transaction([], [Put(key) for key in "dcba"])
@@ -128,7 +128,7 @@ def test_each_watch_gets_its_own_events_and_a_compacted_one_fails_alone(legacy):
                 for each in found
             ] == [[(4, b"a")], [(4, keys), (5, b"b")]]
 
-    with_client(test, legacy=legacy)
+    with_client(test, is_bare=is_bare)
 
 
 def test_heartbeats_replace_a_mirrors_reads_for_a_limited_time(monkeypatch):
@@ -245,9 +245,6 @@ def test_unusable_results_get_the_error_that_states_their_outcome(monkeypatch):
             await client.get("key")
         with pytest.raises(OutcomeUnknownError, match="cannot decode"):
             await client.put("key", "")
-        monkeypatch.undo()
-        client._channel.call = AsyncMock(side_effect=errors.InvalidOperationError("an old member"))
-        assert await client.counter("c").seconds_left() == 0
 
     with_client(test)
 

@@ -38,7 +38,7 @@ def test_mirror_that_cannot_rely_on_heartbeats_reads_every_second(reason, monkey
         monkeypatch.setattr(watch_server._Stream, "client_time", lambda self: None)
 
     async def main(rig):
-        await rig.start("a", "a", legacy=reason == "no streams")
+        await rig.start("a", "a", is_bare=reason == "no streams")
         client, limit = await rig.client(), 8 if reason == "limit" else None
         mirror = await client.map("m", int).mirror(max_staleness_seconds=limit)
         assert await greatest_staleness(mirror, 10) < 1.1

@@ -30,6 +30,7 @@ from clusterconsensus.transport.asgi import admission, client_api
 from clusterconsensus.transport.asgi.listener import Listener
 from clusterconsensus.transport.grpc import GrpcTransport, unread
 from clusterconsensus.transport.grpc import clients_pb2 as pb
+from clusterconsensus.transport.paths import INFO_HEADER, ClusterInfo
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.harness.async_processes import async_process
 from tests.harness.processes import PIPES
@@ -112,12 +113,17 @@ def test_streams_under_another_server_end_regularly_and_are_resumed(tmp_path, mo
     run(main())
 
 
+INFO = f"{INFO_HEADER}: {ClusterInfo('c1').header()}\r\n".encode()
+SUCCESS = b"HTTP/1.1 200 OK\r\n" + INFO + b"Content-Length: 4\r\n\r\nnull"
+
+
 @pytest.mark.parametrize(
     ("response", "expected"),
     [
-        (b"HTTP/1.0 200 OK\r\n\r\nnull", "None"),
-        (b"HTTP/1.1 103 Early\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nnull", "None"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nnull" * 2, "None"),
+        (b"HTTP/1.0 200 OK\r\n" + INFO + b"\r\nnull", "None"),
+        (b"HTTP/1.1 103 Early\r\n\r\n" + SUCCESS, "None"),
+        (SUCCESS * 2, "None"),
+        (SUCCESS.replace(INFO, b""), f"it lacks the header {INFO_HEADER}"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n7", "closed the connection"),
         (
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n7\r\n",
@@ -130,7 +136,7 @@ def test_streams_under_another_server_end_regularly_and_are_resumed(tmp_path, mo
         (b"HTTP/1.0 200 OK\r\n\r\n<html>", "invalid character (byte 0)"),
         (b"HTTP/1.0 200 OK\r\n\r\n[7", "truncated"),
     ],
-    ids=range(11),
+    ids=range(12),
 )
 def test_unusual_responses_are_read_or_rejected(response, expected):
     async def main():

@@ -5,7 +5,8 @@ import hashlib
 import time
 
 from clusterconsensus import Participant, Settings, TcpTransport
-from clusterconsensus.store import StoreCodec, StoreOnParticipant, StoreState, operations
+from clusterconsensus.store import StoreCodec, StoreOnParticipant, StoreState
+from clusterconsensus.store.model import operations
 from tests.system.cluster_lifecycle.upgrade_member import launch, obey, serve
 
 
