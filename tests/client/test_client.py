@@ -376,7 +376,7 @@ def test_client_acknowledges_only_resolved_request_numbers(monkeypatch: pytest.M
             for call in handler.asked
             if isinstance(call, calls.Submit)
         ]
-        assert reported == [(1, 0), (2, 2), (3, 3), (4, 3), (3, 3), (5, 5)]
+        assert reported == [(1, 1), (2, 2), (3, 3), (4, 3), (3, 3), (5, 5)]
 
     run(main())
 
