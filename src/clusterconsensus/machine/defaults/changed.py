@@ -27,6 +27,7 @@ from clusterconsensus.codec.canonical import force_setattr
 from clusterconsensus.codec.models import convert
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import has_hook, is_model, omits_defaults
+from clusterconsensus.machine.defaults.inexact import are_same_options
 from clusterconsensus.machine.defaults.recorded import (
     ABSENT,
     Default,
@@ -44,8 +45,8 @@ from clusterconsensus.machine.defaults.sameness import (
 )
 from clusterconsensus.machine.defaults.usage import DefaultUsage
 from clusterconsensus.machine.fields import Field
-from clusterconsensus.machine.legacy.inexact_defaults import are_same_options
-from clusterconsensus.machine.snapshots.evolution import Adapter, as_array, changed_default_error
+from clusterconsensus.machine.snapshots.array_layout import as_array
+from clusterconsensus.machine.snapshots.evolution import Adapter, changed_default_error
 from clusterconsensus.machine.snapshots.slots import Record, Slot
 from clusterconsensus.machine.snapshots.writer import WriterSchema
 

@@ -23,6 +23,12 @@ from clusterconsensus.codec.containers import COLLECTIONS, any_collection
 from clusterconsensus.codec.models import convert
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_model
+from clusterconsensus.machine.defaults.inexact import (
+    Option,
+    cannot_be_given,
+    is_safe_to_call,
+    options_in,
+)
 from clusterconsensus.machine.defaults.sameness import (
     encode_value,
     is_strictly_equal,
@@ -35,12 +41,6 @@ from clusterconsensus.machine.fields import (
     fields_in,
     record_fields,
     types_in,
-)
-from clusterconsensus.machine.legacy.inexact_defaults import (
-    Option,
-    cannot_be_given,
-    is_safe_to_call,
-    options_in,
 )
 
 TIMES_AND_IDS = (float, bytes, UUID, date, datetime, time)

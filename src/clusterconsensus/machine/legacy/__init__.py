@@ -1,1 +1,1 @@
-"""Code that serves only the directories, logs and members of earlier releases."""
+"""Code that serves only the directories and logs of earlier releases."""

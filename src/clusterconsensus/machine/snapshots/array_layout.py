@@ -7,9 +7,11 @@ have a field of the same name.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import takewhile
 from typing import Any
+
+import msgspec
 
 from clusterconsensus.codec.records import omits_defaults
 from clusterconsensus.machine.snapshots.slots import Record
@@ -226,3 +228,22 @@ class _FieldOrderInference:
             f"the position of {key!r} in the array_like Struct {self._record.name} is unknown, "
             "because other record types of the method have fields of the same names"
         )
+
+
+def as_array(record: Record, named: Mapping[Any, Any]) -> list[Any]:
+    """Return the array form of an ``array_like`` Struct whose field values are given by key.
+
+    Missing fields at the end are left out. Any other gap gets its field's constant default, or
+    raises ``TypeError``.
+    """
+    keys = list(record.fields)
+    while keys and keys[-1] not in named:
+        keys.pop()
+    adapted = list(record.tag.values())
+    for key in keys:
+        if key not in named and not record.fields[key].full_default:
+            raise TypeError(f"{record.name}.{key} is missing, and has no constant default")
+        adapted.append(
+            named[key] if key in named else msgspec.msgpack.decode(record.fields[key].full_default)
+        )
+    return adapted

@@ -1,6 +1,6 @@
-"""Describes factories and collections as 0.10.0 records them. Serves its logs and its members.
+"""Describes the defaults that are not logged in full: factories, and collections with options.
 
-That release does not log such defaults in full. It compares these descriptions to notice a change,
+Members compare these descriptions with each other's and with those in the log to notice a change,
 so they must stay the same.
 
 An *option* is a setting of a collection that its encoding lacks: the ``maxlen`` of a deque, or the
@@ -45,8 +45,8 @@ def is_safe_to_call(factory: object) -> bool:
     function that mentions ``defaultdict``; and for one that only names such types or their
     instances, as ``lambda: list(ALL)`` does. It does not hold for ``lambda: next(counter)``.
 
-    These rules are a heuristic of release 0.10.0. They must not change, because members of that
-    release compare the sampled values with their own.
+    These rules are a heuristic. They must not change, because members compare the sampled values
+    with those in the log.
     """
     if not isinstance(factory, LambdaType):  # the type of all Python functions, also with ``def``
         return (get_origin(factory) or getattr(factory, "func", factory)) in _PLAIN_TYPES
