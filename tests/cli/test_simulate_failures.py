@@ -112,10 +112,20 @@ def test_nondeterministic_rerun_fails_without_writing_report(
         return msgspec.structs.replace(lost(plan, "", ""), violation=None, trace=f"{next(traces)}")
 
     monkeypatch.setattr(seeds, "run", pretended)
+    (tmp_path / "page.html").write_text("an older report")
     assert run("--seed", "5", "--report", str(tmp_path / "page.html")) == 4
-    text = capsys.readouterr().out
-    assert "not deterministic: seed 5 is not reproducible" in text
+    output = capsys.readouterr()
+    assert "not deterministic: seed 5 is not reproducible" in output.out
+    assert "no report was written" in output.err
     assert os.listdir(tmp_path) == []
+
+
+def test_passing_seeds_leave_no_older_report(capsys, tmp_path):
+    page = tmp_path / "page.html"
+    page.write_text("an older report")
+    assert run("--seeds", "1", "--faults", "none", "--seconds", "0.5", "--report", str(page)) == 0
+    assert f"no report was written to {page}" in capsys.readouterr().err
+    assert not page.exists()
 
 
 # -- one's own state

@@ -316,9 +316,9 @@ def test_history_contradicting_log_order_is_detected() -> None:
     assert out_of_order(operations) is None
     assert against_model(operations, MapModel(), {}) is None
     second.result = 7
-    assert "in log order it returns 1" in (against_model(operations, MapModel(), {}) or "")
+    assert "in log order it returns 1" in against_model(operations, MapModel(), {}).text
     first.place, second.place = 1.0, 0.0
-    assert "is ordered before" in (out_of_order(operations) or "")
+    assert "is ordered before" in out_of_order(operations).text
 
 
 def test_unknown_workload_error_lists_available_ones() -> None:

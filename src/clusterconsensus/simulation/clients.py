@@ -303,11 +303,11 @@ class Clients:
             shown = self._shown[operation.number]
             recorder.returned(shown, now, outcome, repr(result) if outcome == "ok" else "")
 
-    def mark_wrong(self, operation: Operation) -> None:
+    def mark_wrong(self, number: int) -> None:
         """Mark an operation in the recording as evidence of the violation."""
         recorder = self.cluster.recorder
-        if recorder is not None and operation.number in self._shown:
-            recorder.is_wrong(self._shown[operation.number])
+        if recorder is not None and number in self._shown:
+            recorder.is_wrong(self._shown[number])
 
     async def settle(self, operation: Operation, answer: Awaitable[Any]) -> None:
         """Wait for a call's response, then record and check the outcome."""

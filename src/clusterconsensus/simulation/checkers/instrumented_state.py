@@ -28,6 +28,9 @@ from clusterconsensus.state import (
 from clusterconsensus.util.checksum import crc32
 from clusterconsensus.util.chunks import Chunks
 
+RAISES = b"raises "
+"""The start of the reported result of a change that has raised; the error's name follows."""
+
 HEAD_BYTES = 6
 """The size of a change's prefix: the operation number, and the change's index in the operation."""
 
@@ -147,7 +150,7 @@ class InstrumentedState:
             result = self.state.apply(change, context)
         except Exception as error:
             name = type(error).__name__.encode("utf-8", "backslashreplace")
-            self._checker.on_result(self._member, ordinal, b"raises " + name)
+            self._checker.on_result(self._member, ordinal, RAISES + name)
             raise
         self._place = ordinal
         return result

@@ -39,12 +39,19 @@ def plain(found: tuple[int, Configuration]) -> tuple[int, Configuration]:
 
 
 class BrokenError(AssertionError):
-    """An invariant was violated. ``rule`` is its number, and ``text`` describes the violation."""
+    """An invariant was violated.
 
-    def __init__(self, rule: str, text: str) -> None:
+    Arguments:
+        rule: The invariant's number.
+        text: A description of the violation.
+        operations: The numbers of the clients' calls that show the violation.
+    """
+
+    def __init__(self, rule: str, text: str, *operations: int) -> None:
         super().__init__(f"{rule}: {text}")
         self.rule = rule
         self.text = text
+        self.operations = operations
 
 
 def rule_of(text: str) -> tuple[str, str]:

@@ -69,7 +69,9 @@ class FinalChecks:
             if operation.outcome == "ok" and not self.clients.workload.is_read(operation.call):
                 place = checker.places.get(operation.number)
                 if place is None:
-                    raise BrokenError("I-21", f"{describe(operation)} is not in the log")
+                    raise BrokenError(
+                        "I-21", f"{describe(operation)} is not in the log", operation.number
+                    )
         floor = checker.history.floor
         if floor:
             held = checker.history.holders(voters, floor, checker.chosen[floor].ballot)
@@ -154,14 +156,13 @@ class FinalChecks:
         if wrong is None and model is not None:
             verdict = check(operations, model, MAX_CHECK_STEPS)
             if not verdict.ok and verdict.decided:
-                for operation in verdict.unplaced:
-                    self.clients.mark_wrong(operation)
-                raise BrokenError("I-16", verdict.explain())
+                numbers = [operation.number for operation in verdict.unplaced]
+                raise BrokenError("I-16", verdict.explain(), *numbers)
             if not verdict.decided:
                 self.cluster.sometimes["history not decided"] += 1
                 wrong = against_model(operations, model, self.cluster.ghost.places)
         if wrong is not None:
-            raise BrokenError("I-16", wrong)
+            raise wrong
 
 
 def place_all(history: History, places: dict[int, int]) -> None:
@@ -172,8 +173,8 @@ def place_all(history: History, places: dict[int, int]) -> None:
             operation.place = float(place)
 
 
-def out_of_order(operations: list[Operation]) -> str | None:
-    """Describe a conflict between log order and real-time order, or return None.
+def out_of_order(operations: list[Operation]) -> BrokenError | None:
+    """Return a conflict between log order and real-time order, if there is one.
 
     An operation that returned before another was invoked must precede it in the log. A later read
     must not see fewer changes.
@@ -195,15 +196,20 @@ def out_of_order(operations: list[Operation]) -> str | None:
                 highest = operation
         elif highest is not None and place < (highest.place or 0.0):
             # Reads are positioned between changes, so two reads of the same state compare equal.
-            return (
+            return BrokenError(
+                "I-16",
                 f"{describe(operation)} is ordered before {describe(highest)}, which had returned "
-                "before it was called"
+                "before it was called",
+                operation.number,
+                highest.number,
             )
     return None
 
 
-def against_model(operations: list[Operation], model: Model, places: dict[int, int]) -> str | None:
-    """Replay the operations in log order, and describe the first wrong result, if any."""
+def against_model(
+    operations: list[Operation], model: Model, places: dict[int, int]
+) -> BrokenError | None:
+    """Replay the operations in log order, and return the first wrong result, if any."""
     state = model.initial()
     states: dict[Any, Any] = {}
     for operation in sorted(
@@ -216,5 +222,6 @@ def against_model(operations: list[Operation], model: Model, places: dict[int, i
         states[key] = after
         found = operation.result
         if operation.outcome == "ok" and frozen(found) != frozen(expected):
-            return f"{describe(operation)}: in log order it returns {expected!r}"
+            text = f"{describe(operation)}: in log order it returns {expected!r}"
+            return BrokenError("I-16", text, operation.number)
     return None

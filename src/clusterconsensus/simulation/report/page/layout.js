@@ -62,8 +62,13 @@ function look(from, to) {
   view.to = view.from + size;
 }
 
+const offender = calls.findLast((call) => call.wrong);
+
+/** The event of interest. Linearizability is checked only after the run, so its call is shown. */
+const culprit = (violation?.rule === "I-16" && offender) || finding;
+
 /** The time of interest: the violation, or the end. */
-const focus = violation ? violation.at : run.ends;
+const focus = culprit?.returned ?? culprit?.at ?? run.ends;
 
 /** The last messages before the violation, and the election before them if it is near. */
 function aroundViolation() {

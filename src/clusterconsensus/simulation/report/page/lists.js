@@ -11,6 +11,14 @@ function make(tag, text = "", className = "") {
   return element;
 }
 
+const CELL_CHARACTERS = 100;
+const HEADLINE_CHARACTERS = 300;
+
+/** Return the start of a long text. The details panel has all of it. */
+function shortened(text, limit = CELL_CHARACTERS) {
+  return text.length > limit ? `${text.slice(0, limit)}…` : text;
+}
+
 function pairs(list, items) {
   list.replaceChildren();
   for (const [name, text] of items) if (text !== "" && text != null) list.append(make("dt", name), make("dd", String(text)));
@@ -192,7 +200,7 @@ function row(event) {
   const colour = { message: event.group, deed: "warn", call: "client", answer: "client", finding: "bad" }[event.type]
     ?? { crash: "bad", halt: "bad", violation: "bad", cut_log: "bad", master: "accent", candidate: "election", promise: "election", commit: "good", apply: "good", start: "good" }[event.kind] ?? "muted";
   group.style.background = `var(--${colour})`;
-  button.append(make("time", when(event.at)), group, make("span", headline(event)));
+  button.append(make("time", when(event.at)), group, make("span", shortened(headline(event), HEADLINE_CHARACTERS)));
   if ((event.type === "answer" ? event.call : event).wrong) button.classList.add("wrong");
   button.addEventListener("click", () => {
     choose(event);
@@ -216,11 +224,18 @@ function showList() {
     const text = `${headline(event)} ${event.kind ?? ""}`.toLowerCase();
     return words.every((word) => text.includes(word));
   });
-  const middle = finding ? listed.found.findIndex((event) => event.place >= finding.place) : -1;
+  const middle = finding ? listed.found.findIndex((event) => event.place >= culprit.place) : -1;
   const end = middle < 0 ? listed.found.length : middle;
   listed.from = Math.max(0, end - PAGE + 30);
   listed.to = Math.min(listed.found.length, end + 30);
   showRows();
+  if (middle >= 0) reveal($("list").children[middle - listed.from], $("list"));
+}
+
+/** Scroll a box so that an element is in its middle, without scrolling the page. */
+function reveal(element, box) {
+  if (!element) return;
+  box.scrollTop += element.getBoundingClientRect().top - box.getBoundingClientRect().top - box.clientHeight / 2;
 }
 
 function showRows() {
@@ -240,7 +255,7 @@ function showCalls() {
   const rows = from ? [...wrong.filter((call) => call.place < (part[0]?.place ?? 0)), ...part] : part;
   $("rows").replaceChildren(...rows.map((call) => {
     const line = make("tr", "", outcomeClass(call));
-    line.append(make("td", when(call.invoked)), make("td", call.returned != null ? when(call.returned) : "–"), make("td", call.client), make("td", call.member), make("td", call.call, "code"));
+    line.append(make("td", when(call.invoked)), make("td", call.returned != null ? when(call.returned) : "–"), make("td", call.client), make("td", call.member), make("td", shortened(call.call), "code"));
     const last = make("td");
     const pill = make("button", call.outcome, "outcome");
     pill.type = "button";
@@ -250,13 +265,15 @@ function showCalls() {
       centre(call.at);
       canvas.scrollIntoView({ block: "nearest" });
     });
-    last.append(pill, make("span", call.result, "code"));
+    last.append(pill, make("span", shortened(call.result), "code"));
     line.append(last);
     return line;
   }));
   $("rows-more").textContent = rows.length < some.length ? `${rows.length} of ${some.length.toLocaleString("en")} calls: those around the violation, and those that show it.` : "";
   document.querySelector(".only").hidden = !wrong.length;
   $("calls").hidden = !calls.length;
+  const shownFirst = offender ? rows.indexOf(offender) : rows.findLastIndex((call) => call.at <= focus);
+  if (violation) reveal($("rows").children[shownFirst], $("rows").closest(".scroll"));
 }
 
 function showRest() {

@@ -20,9 +20,9 @@ guarded(() => {
   showLegend();
   showPanel(finding);
   selection.pinned = finding;
+  showRest();
   showList();
   showCalls();
-  showRest();
   canvas.setAttribute("aria-label", `Space-time diagram of ${run.members.length} members and ${messages.length} messages. ${data.verdict}. The list of events below has the same information as text.`);
   listen();
   // Draw immediately: a printed or headless page may never get an animation frame.
