@@ -316,3 +316,78 @@ def test_page_shows_running_jobs_and_failed_tasks(tmp_path):
             assert not page.complaints
 
     asyncio.run(asyncio.wait_for(main(), 140))
+
+
+ODD_QUEUES = ("a\tb", "é" * 200, "é" * 199 + "è", "w" * 40_000, "x/y", "x")
+
+
+async def bury(store, name, value):
+    queue = store.queue(name, max_tries=1)
+    await queue.put(value)
+    with contextlib.suppress(KeyError):
+        async with queue.take():
+            raise KeyError("customer")
+
+
+@pytest.mark.essential
+def test_dead_letters_of_any_queue_are_found_by_its_id(tmp_path):
+    async def rows(address, path):
+        status, text = await get(address, f"store/{path}")
+        assert status == 200, text
+        return json.loads(text)["rows"]
+
+    async def main():
+        async with serving(tmp_path) as (store, address, _):
+            await store.queue("healthy").put("x")
+            for number, name in enumerate(ODD_QUEUES):
+                await bury(store, name, f"letter {number}")
+            values = [
+                row["value"]
+                for queue in await rows(address, "failed-queues")
+                for row in await rows(address, f"dead-letters?queue_id={queue['id']}")
+            ]
+            assert sorted(values) == [ESCAPED, *(f"letter {n}" for n in range(len(ODD_QUEUES)))]
+            assert [row["name"] for row in await rows(address, "failed-queues?prefix=x/")] == [
+                "x/y"
+            ]
+            assert await rows(address, "dead-letters?queue_id=00") == []
+
+    run(main())
+
+
+CHOOSE_QUEUE = """{
+  const select = document.querySelector("#dead-letters select");
+  select.selectedIndex = %d;
+  select.dispatchEvent(new Event("change"));
+}"""
+LABEL_LINES = """{
+  const text = document.createRange();
+  text.selectNode(document.querySelector("#dead-letters .queue").firstChild);
+  text.getClientRects().length;
+}"""
+
+
+@pytest.mark.slow
+@needs_browser
+def test_page_shows_the_dead_letters_of_oddly_named_queues_on_any_page(tmp_path):
+    async def main():
+        async with serving(tmp_path) as (store, address, _), browser(tmp_path / "b") as page:
+            await store.queue("mail").revive()
+            for number in range(13):
+                await store.queue(f"{number:02}").put("x")
+            names = sorted(ODD_QUEUES[:4])
+            for number, name in enumerate(names):
+                await bury(store, name, f"letter {number}")
+            await page.open(f"http://{address}/")
+            await until_shown(page, "#queues", "09", without="12")
+            for number in range(len(names)):
+                await until_shown(page, "#dead-letters", "KeyError")
+                await page.evaluate(CHOOSE_QUEUE % number)
+                await until_shown(page, "#dead-letters tbody", f"letter {number}")
+            await page.resize(390, 900)
+            assert await page.evaluate(LABEL_LINES) == 1
+            await store.queue(names[-1]).revive()
+            await until_shown(page, "#dead-letters tbody", "letter 0")
+            assert not page.complaints
+
+    asyncio.run(asyncio.wait_for(main(), 140))

@@ -26,6 +26,7 @@ class _Query(msgspec.Struct, forbid_unknown_fields=True):
     cluster: str = ""
     prefix: str = ""
     queue: str = ""
+    queue_id: str = ""
     cursor: str = ""
     limit: str = "100"
     consistency: Literal["linearizable", "local"] = "linearizable"
@@ -55,6 +56,7 @@ async def listing_response(participant: AdministeredParticipant, request: Reques
         request.path_params["section"],
         prefix=query.prefix.encode("latin-1"),
         queue=query.queue.encode("latin-1"),
+        queue_id=query.queue_id,
         cursor=query.cursor,
         limit=limit,
     )

@@ -59,6 +59,14 @@ class QueueRow(msgspec.Struct, frozen=True):
     """For how long the oldest ready entry has been ready; None if there is none."""
 
 
+class FailedQueueRow(msgspec.Struct, frozen=True):
+    """A queue that has dead letters."""
+
+    name: str
+    id: str
+    """A digest of the exact name, which may be too long for a URL."""
+
+
 class DeadLetterRow(msgspec.Struct, frozen=True):
     """A queue entry that is not delivered again. Details that were not recorded are empty."""
 
@@ -124,7 +132,7 @@ class Listings(Protocol):
     """The listings that a store offers to the admin listener and to its member's metrics."""
 
     async def page(
-        self, section: str, *, prefix: bytes, queue: bytes, cursor: str, limit: int
+        self, section: str, *, prefix: bytes, queue: bytes, queue_id: str, cursor: str, limit: int
     ) -> Listing[Any]:
         """Return one page of a listing."""
 

@@ -4,6 +4,8 @@ import { duration, number } from "./charts.js";
 import { byId, make, patch, setText } from "./dom.js";
 
 const ROWS = 10;
+/** The card of dead letters offers about this many queues. The filter reaches the others. */
+const OFFERED_QUEUES = 1000;
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 15000;
 /** A listing that is slow twice in a row pauses this many times as long, to limit the load. */
@@ -157,7 +159,7 @@ const SECTIONS = {
 class Listing {
   constructor(name, cluster, isOpen) {
     Object.assign(this, SECTIONS[name], { name, cluster, cursors: [], next: "" });
-    this.isFiltered = !["leases", "dead-letters"].includes(name);
+    this.isFiltered = name !== "leases";
     this.card = byId("listing").content.firstElementChild.cloneNode(true);
     Object.assign(this.card, { id: name, open: isOpen });
     this.part("summary").textContent = this.title;
@@ -169,8 +171,6 @@ class Listing {
     this.part(".next").addEventListener("click", () => {
       if (this.next) this.go([...this.cursors, this.next]);
     });
-    this.part("select").addEventListener("change", () => this.go([]));
-    this.card.hidden = name === "dead-letters";
     this.card.addEventListener("toggle", () => this.refresh()); // also fires if it starts open
   }
 
@@ -184,39 +184,30 @@ class Listing {
     this.refresh();
   }
 
-  /** Let the card of dead letters offer these queues, or hide it if there are none. */
-  offer(names) {
-    const select = this.part("select");
-    const chosen = select.value;
-    patch(select, names.map((name) => new Option(name, name)));
-    select.value = names.includes(chosen) ? chosen : names[0];
-    this.card.hidden = this.part(".queue").hidden = !names.length;
-    if (select.value !== chosen) this.go([]);
+  /** Return a page of any listing of this store, or throw the member's error. */
+  async request(name, parameters, signal) {
+    const query = new URLSearchParams({ cluster: this.cluster, consistency: "local", ...parameters });
+    const page = await (await fetch(`store/${name}?${query}`, { signal })).json();
+    if (!page.rows) throw new Error(page.detail);
+    return page;
+  }
+
+  /** Return the page that this card shows. */
+  load(prefix, signal) {
+    return this.request(this.name, { prefix, limit: ROWS, cursor: this.cursors.at(-1) ?? "" }, signal);
   }
 
   async refresh() {
     clearTimeout(this.timer);
-    if (!this.card.open || this.card.hidden || !this.card.isConnected || document.hidden) return;
+    if (!this.card.open || !this.card.isConnected || document.hidden) return;
     const began = performance.now();
-    const query = new URLSearchParams({
-      cluster: this.cluster,
-      consistency: "local",
-      limit: ROWS,
-      cursor: this.cursors.at(-1) ?? "",
-      prefix: this.isFiltered ? byId("prefix").value : "",
-      queue: this.part("select").value,
-    });
-    this.latest = query;
-    let page;
-    try {
-      const signal = AbortSignal.timeout(TIMEOUT_MS);
-      page = await (await fetch(`store/${this.name}?${query}`, { signal })).json();
-    } catch (error) {
-      page = { detail: error.message };
-    }
-    if (this.latest !== query) return;
+    const prefix = this.isFiltered ? byId("prefix").value : "";
+    const loading = this.load(prefix, AbortSignal.timeout(TIMEOUT_MS));
+    this.latest = loading;
+    const page = await loading.catch((error) => ({ detail: error.message }));
+    if (this.latest !== loading) return;
     this.card.classList.toggle("failed", !page.rows);
-    if (page.rows) this.draw(page, query.get("prefix"));
+    if (page.rows) this.draw(page, prefix);
     else setText(this.part(".message"), `Failed to load: ${page.detail}`);
     const took = performance.now() - began;
     const pause = Math.min(MAX_PAUSE_MS, PAUSE_FACTOR * Math.min(took, this.took ?? 0));
@@ -236,10 +227,6 @@ class Listing {
     setText(this.part(".pager span"), `Page ${this.cursors.length + 1}`);
     this.part(".previous").disabled = !this.cursors.length;
     this.part(".next").disabled = !next;
-    if (this.name === "queues") {
-      const names = rows.filter(({ dead }) => dead).map(({ name }) => name);
-      listings.find(({ name }) => name === "dead-letters")?.offer(names);
-    }
   }
 
   drawRow(row, time) {
@@ -255,7 +242,47 @@ class Listing {
   }
 }
 
+/** The card of one queue's dead letters. It is hidden while no queue has any. */
+class DeadLetters extends Listing {
+  constructor(cluster) {
+    super("dead-letters", cluster, true);
+    this.card.hidden = true;
+    this.part(".queue").hidden = false;
+    this.part("select").addEventListener("change", () => this.go([]));
+  }
+
+  async load(prefix, signal) {
+    const queues = [];
+    let cursor = "";
+    do {
+      const page = await this.request("failed-queues", { prefix, cursor, limit: OFFERED_QUEUES }, signal);
+      queues.push(...page.rows);
+      cursor = page.next;
+    } while (cursor && queues.length < OFFERED_QUEUES);
+    const kept = queues.find(({ id }) => id === this.part("select").value);
+    const chosen = kept ?? queues[0];
+    if (!chosen) return { rows: [], next: "", queues };
+    const cursors = kept ? this.cursors : [];
+    const parameters = { queue_id: chosen.id, limit: ROWS, cursor: cursors.at(-1) ?? "" };
+    return { ...(await this.request(this.name, parameters, signal)), queues, chosen, cursors };
+  }
+
+  draw({ queues, chosen, cursors = [], ...page }) {
+    const select = this.part("select");
+    patch(select, queues.map(({ name, id }) => new Option(name, id)));
+    select.value = chosen?.id;
+    this.cursors = cursors;
+    this.card.hidden = !chosen;
+    super.draw(page, "");
+  }
+}
+
 let listings = [];
+
+function makeListing(name, cluster, usage) {
+  if (name === "dead-letters") return new DeadLetters(cluster);
+  return new Listing(name, cluster, name !== "leases" || usage.leases <= MANY_LEASES);
+}
 
 function drawUsage(usage) {
   const percent = usage.quota_used_percent;
@@ -275,9 +302,7 @@ export function drawStore(status) {
   const cluster = usage?.size_bytes === undefined ? undefined : status.cluster;
   byId("store").hidden = byId("store-link").hidden = !cluster;
   if (cluster !== listings[0]?.cluster) {
-    listings = Object.keys(cluster ? SECTIONS : {}).map(
-      (name) => new Listing(name, cluster, name !== "leases" || usage.leases <= MANY_LEASES),
-    );
+    listings = Object.keys(cluster ? SECTIONS : {}).map((name) => makeListing(name, cluster, usage));
     byId("listings").replaceChildren(...listings.map(({ card }) => card));
   }
   if (!cluster) return;
