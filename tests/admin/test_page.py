@@ -90,6 +90,38 @@ def test_page_shows_failover_live(tmp_path: Path) -> None:
     asyncio.run(asyncio.wait_for(main(), 140))
 
 
+COUNT_MASTERS = """
+window.mostMasters = 0;
+new MutationObserver(() => {
+  mostMasters = Math.max(mostMasters, document.querySelectorAll("#members .master").length);
+}).observe(document.getElementById("members"), { childList: true });
+"""
+
+
+@pytest.mark.slow
+@needs_browser
+def test_page_shows_one_master_and_marks_the_frozen_one(tmp_path):
+    async def main(served):
+        master = served.until("a", lambda view: view.master).master["member"]["id"]
+        other = next(name for name in "abc" if name != master)
+        async with browser(tmp_path / "browser") as page:
+            await page.open(f"http://{served.clients[other]}/")
+            await until_shown(page, "#members", "master", without="unreachable")
+            await page.evaluate(COUNT_MASTERS)
+            served.processes[master].send_signal(signal.SIGSTOP)
+            try:
+                # The relay's own timeout, which comes much later, gives another reason.
+                await until_shown(page, "#members", "unreachable", "no current status")
+                await until_shown(page, "#summary", "has been master", without=f"{master} has been")
+            finally:
+                served.processes[master].send_signal(signal.SIGCONT)
+            await until_shown(page, "#members", "master", without="no status")
+            assert await page.evaluate("mostMasters") == 1
+
+    with Served(tmp_path, "abc") as served:
+        asyncio.run(asyncio.wait_for(main(served), 140))
+
+
 @pytest.mark.slow
 @needs_browser
 def test_long_member_names_are_not_clipped(tmp_path: Path) -> None:

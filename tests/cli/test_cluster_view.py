@@ -37,6 +37,24 @@ def test_view_is_complete_when_every_member_reported_or_is_unreachable() -> None
     assert seen.summary == "a has led for 1 min 15 s, with ballot 3:a"
 
 
+def test_replaced_master_loses_its_status_at_once():
+    seen = ClusterView()
+    seen.take("state", state("a", "a", *"abc"))
+    elected = state("b", "b", *"abc")
+    elected["status"]["ballot"]["instance"] += 1
+    seen.take("state", elected)
+    assert [each.id for each in seen.members.values() if each.status] == ["b"]
+
+
+def test_member_that_sends_no_status_is_silent_within_three_seconds(monkeypatch):
+    seen = ClusterView()
+    for now, names, silent in ((0, "abc", ""), (2, "ac", ""), (3, "ac", "b"), (4, "abc", "")):
+        monkeypatch.setattr(cluster_view, "monotonic", lambda now=now: now)
+        for name in names:
+            seen.take("state", state(name, "a", *"abc"))
+        assert "".join(each.id for each in seen.members.values() if each.silent) == silent
+
+
 def test_member_is_not_unreachable_between_its_history_and_its_status() -> None:
     seen = ClusterView()
     seen.take("history", {"cluster": "s", "member": "a", "fields": [], "rows": [], "notices": []})

@@ -19,6 +19,8 @@ COMPLETE_SECONDS = 5.0
 """Time to wait for the other members after the first one has reported."""
 KEPT_SECONDS = 300
 KEPT_NOTICES = 100
+OUTDATED_SECONDS = 2.5
+"""A running member sends its status every second."""
 GONE_SECONDS = 20.0
 ASK_MASTER = "Run this on the master's host, or give each member an admin listener"
 UNREPORTED_VERSION = "0.1.0"
@@ -85,6 +87,7 @@ class ClusterView:
             member.status, member.silent = None, data["reason"]
             member.findings = data.get("findings", [])
             member.has_listener = data.get("has_listener", True)
+        self._discard_outdated(member.last_contact_at)
         self._forget(member.last_contact_at)
 
     def lose(self) -> None:
@@ -99,6 +102,18 @@ class ClusterView:
             member = self.members.setdefault(name, MemberView(name))
             if member.status is None:
                 member.silent = member.silent or "no response"
+
+    def _discard_outdated(self, now: float) -> None:
+        """Discard the statuses that cannot be current, such as a frozen member's."""
+        master = self.master
+        for member in self.members.values():
+            if member.status is None or member.status.get("stopped"):
+                continue
+            is_replaced = member.status["role"] == "master" and member.status is not master
+            if is_replaced or now - member.last_contact_at > OUTDATED_SECONDS:
+                member.status = None
+                member.findings = []
+                member.silent = "no current status"
 
     def _forget(self, now: float) -> None:
         """Drop members that have left the configuration and stopped reporting."""

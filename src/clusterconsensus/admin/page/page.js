@@ -9,6 +9,8 @@ import { drawStore } from "./store.js";
 
 const KEPT_NOTICES = 200;
 const STALE_SECONDS = 12;
+/** A running member sends its status every second; as in cli/cluster_view.py. */
+const OUTDATED_SECONDS = 2.5;
 const RETRY_SECONDS = 2;
 const GONE_SECONDS = 20;
 const SAME_SECONDS = 2;
@@ -86,6 +88,18 @@ function listen(cluster) {
 function change(cluster) {
   [members, times, notices] = [new Map(), new Times(), []];
   listen(cluster);
+}
+
+/** Discard the statuses that cannot be current, such as a frozen member's; as `ClusterView` does. */
+function discardOutdated() {
+  const master = masterOf([...members.values()]);
+  for (const one of members.values()) {
+    if (!one.status || one.status.stopped) continue;
+    const isReplaced = one.status.role === "master" && one !== master;
+    if (isReplaced || receivedAt - one.receivedAt > OUTDATED_SECONDS * 1000) {
+      Object.assign(one, { status: undefined, findings: [], silent: "no current status", hasListener: true });
+    }
+  }
 }
 
 // -- rendering
@@ -273,6 +287,7 @@ function drawNotices(all) {
 }
 
 function draw() {
+  discardOutdated();
   const all = allMembers();
   const master = masterOf(all);
   const moments = times.latest(Number(document.forms.spans.span.value));
