@@ -1,6 +1,8 @@
 """Lists of handlers for the tests of ``serve``. They signal by files in the working directory."""
 
 import asyncio
+import multiprocessing
+import os
 import sys
 import threading
 from pathlib import Path
@@ -40,6 +42,21 @@ def report_switch_interval(key, item):
     return "paid"
 
 
+def compute_in_pools(key, item):
+    for _ in range(3):
+        with multiprocessing.get_context(os.environ["START_METHOD"]).Pool(3) as pool:
+            total = sum(pool.map(abs, range(10)))
+    note(total)
+    return "paid"
+
+
+def fail_with_a_users_text(key, item):
+    note("begun")
+    raise ValueError("ada\nFORGED \x1b[31m")
+
+
+pooling = [OutboxHandler(Shop.charged, compute_in_pools)]
+failing = [OutboxHandler(Shop.charged, fail_with_a_users_text)]
 using_member = [OutboxHandler(Shop.charged, use_member_after_the_signal)]
 leaving_thread = [OutboxHandler(Shop.charged, leave_thread)]
 hanging_in_executor = [OutboxHandler(Shop.charged, hang_in_executor)]

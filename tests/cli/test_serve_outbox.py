@@ -126,3 +126,21 @@ def test_handlers_run_with_a_short_switch_interval_and_delay_no_exit(tmp_path):
         member.terminate()
         assert member.wait(PATIENCE) == 0
         assert "timed out" not in member.logged()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_process_pool_of_a_handler_does_not_stop_the_member(method, tmp_path):
+    with serving(tmp_path, "pooling", START_METHOD=method) as member:
+        with variables(cluster="shop", directory=tmp_path / "a"), sync.Client.from_env() as client:
+            client.call(Shop.order, "y", timeout=PATIENCE)
+        until(lambda: read_text(tmp_path / "notes").split() == ["45", "45"])
+        member.terminate()
+        assert member.wait(PATIENCE) == 0
+
+
+@pytest.mark.slow
+def test_logged_traceback_of_a_handler_escapes_a_users_text(tmp_path):
+    with serving(tmp_path, "failing") as member:
+        until(lambda: "ValueError: ada\n    FORGED \\x1b[31m" in member.logged())
+        assert "\x1b" not in member.logged()

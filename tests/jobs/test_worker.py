@@ -38,9 +38,8 @@ def note(path, *words):
 def terminate_child(_):
     child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[1000])
     child.start()
-    while child.is_alive():
-        child.terminate()
-        child.join(0.05)
+    child.terminate()
+    child.join()
     note("done", child.exitcode)
 """
 

@@ -42,6 +42,7 @@ from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.util import loggers
 from clusterconsensus.util.clock import steady_seconds
 from clusterconsensus.util.platforms import IS_WINDOWS, SIGNAL_POLL_SECONDS
+from clusterconsensus.util.signals import reset_in_children
 
 if not IS_WINDOWS:
     from clusterconsensus.jobs.worker.threads_parent import BEAT_SECONDS
@@ -162,7 +163,7 @@ def serve(
 
 def _configure_output() -> None:
     """Set up logging, unless the program has, and keep a kill or a crash from losing output."""
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
+    loggers.log_to_stderr("%(asctime)s %(levelname)s %(name)s %(message)s")
     loggers.enable_loggers()
     Executor.flushes_output = True
     if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.closed:
@@ -253,7 +254,7 @@ class _Worker:
         if IS_WINDOWS:
             self._keep_awake()
         else:
-            os.register_at_fork(after_in_child=_reset_signals)
+            reset_in_children(SIGNALS)
 
     def _ignore_further_signals(self) -> None:
         """Let the exit hooks finish despite a stop signal. The parent kills at the third one.
@@ -348,7 +349,8 @@ class _Worker:
             self._stop()
             return
         if source == "own":
-            _reset_signals()  # a third signal kills
+            for number in SIGNALS:
+                signal.signal(number, signal.SIG_DFL)  # a third signal kills
         self._start_exit_deadline(0)
         self._interrupt()
 
@@ -387,8 +389,3 @@ class _Worker:
 def _print_logs_within(seconds: float) -> None:
     handler_seconds = max(seconds - PRINT_SECONDS, seconds / 2)
     RELAY.deadline = min(RELAY.deadline, steady_seconds() + handler_seconds)
-
-
-def _reset_signals() -> None:
-    for number in SIGNALS:
-        signal.signal(number, signal.SIG_DFL)
