@@ -10,28 +10,33 @@ import logging
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
+import clusterconsensus
 from clusterconsensus import OutboxHandler
 from clusterconsensus.sync import Participant
 from tests.harness.forks import Fork
 from tests.harness.waiting import until
 from tests.runtime.duties.outbox_world import Shop
+from tests.support import patience
 from tests.support.patience import PATIENCE
 
 COUNT = 24
 
 
-@contextlib.contextmanager
+def options(function, concurrency):
+    return {
+        "cluster": "shop",
+        "member": "a",
+        "members": {"a": "127.0.0.1:0"},
+        "state": Shop(),
+        "directory": f"{sys.argv[2]}/a",
+        "outbox_handlers": [OutboxHandler(Shop.charged, function, concurrency=concurrency)],
+    }
+
+
 def performing(function, concurrency=4):
-    with Participant(
-        cluster="shop",
-        member="a",
-        members={"a": "127.0.0.1:0"},
-        state=Shop(),
-        directory=f"{sys.argv[2]}/a",
-        outbox_handlers=[OutboxHandler(Shop.charged, function, concurrency=concurrency)],
-    ) as member:
-        yield member
+    return Participant(**options(function, concurrency))
 
 
 def perform_all(member):
@@ -84,11 +89,35 @@ def blocking_attempts_close_their_connections():
 def child_that_is_forked_after_attempts_can_use_the_async_orm():
     from asgiref.sync import sync_to_async
 
+    async def charge(key, item):
+        fail_once(key)
+        return "paid"
+
     use_django()
-    with performing(lambda key, item: query() or "paid") as member:
-        perform_all(member)
+    with ThreadPoolExecutor() as uploads:
+        uploads.submit(int).result()
+        for function in (lambda key, item: query() or "paid", charge):
+            with performing(function) as member:
+                perform_all(member)
     with Fork(lambda: asyncio.run(asyncio.wait_for(sync_to_async(query)(), PATIENCE))) as child:
         assert child.wait() == 0
+
+
+def failed_query_of_an_attempt_keeps_the_cursor_of_another():
+    from asgiref.sync import sync_to_async
+    from django.db import DatabaseError, connection
+
+    async def charge(key, item):
+        cursor = await sync_to_async(lambda: connection.cursor())()
+        await sync_to_async(cursor.execute)("values (1), (2)")
+        with contextlib.suppress(DatabaseError):
+            await sync_to_async(lambda: connection.cursor().execute("select absent"))()
+        return str(await sync_to_async(cursor.fetchall)())
+
+    opened = use_django()
+    with performing(charge) as member:
+        assert set(perform_all(member).values()) == {"[(1,), (2,)]"}
+    assert len(opened) == 1
 
 
 def async_attempts_share_one_connection_despite_other_failures():
@@ -138,6 +167,28 @@ def async_attempt_that_catches_the_error_replaces_a_broken_connection():
     _recover(charge)
 
 
+def attempt_with_an_inner_task_replaces_a_broken_connection():
+    async def charge(key, item):
+        return await asyncio.create_task(_charge_async(key, item))
+
+    _recover(charge)
+
+
+def attempt_under_async_to_sync_replaces_a_broken_connection():
+    from asgiref.sync import async_to_sync
+
+    async def main():
+        async with clusterconsensus.Participant(**options(_charge_async, 1)) as member:
+            for _ in range(2):
+                await member.call(Shop.order_many, COUNT)
+                await patience.until(lambda: not member.state.unpaid)
+                opened[-1].connection.close()
+
+    opened = use_django()
+    async_to_sync(main)()
+    assert len(opened) == 2
+
+
 def attempt_with_its_own_event_loop_replaces_a_broken_connection():
     _recover(lambda key, item: asyncio.run(_charge_async(key, item)))
 
@@ -182,6 +233,21 @@ def async_attempts_reuse_cache_backends_but_share_none():
             with own_backend(key) as result:
                 await asyncio.sleep(0.005)
             return result
+
+        return charge
+
+    _use_cache(make_function)
+
+
+def async_attempts_reuse_the_cache_backends_of_their_inner_tasks():
+    def make_function(own_backend):
+        async def work(key):
+            with own_backend(key) as result:
+                await asyncio.sleep(0.005)
+            return result
+
+        async def charge(key, item):
+            return await asyncio.create_task(work(key))
 
         return charge
 

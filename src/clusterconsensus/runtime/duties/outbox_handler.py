@@ -101,6 +101,7 @@ async def perform(
 ) -> object:
     """Call a handler's function once, and return its result. A cancellation abandons a thread."""
     caches = caches or CacheBackends()
+    integrations.note_async_queries()
     try:
         if inspect.iscoroutinefunction(handler.function):
             result: object = handler.function(key, item)
