@@ -44,26 +44,17 @@ def berlin(monkeypatch):
         "2027-01-04T11:30:00+0100",
         "Jan 04 11:30:00 2027",
         "Mon Jan 04 2027 11:30:00 GMT+0100 (Central European Standard Time)",  # JavaScript
-        "January 4, 2027 at 7:30:00\u202fPM GMT+9",
-        "Monday, January 4th, 2027, 11:30 a.m.",
-        "2027-01-04 11:30:00 +0100 CET",  # Go
         "2027/01/04 11:30:00",
-        "2027-01-04T11:30+01:00[Europe/Berlin]",  # Java
         "[04/Jan/2027:10:30:00 +0000]",
         '"2027-01-04T10:30:00.000Z",',
         "(2027-01-04T10:30:00.000Z)",
-        "20270104T103000Z",
-        "2027-01-04T1130",
-        "2027-01-04T16+05:30",
-        "2027-01-04 4pm UTC+5:30",
-        "2027-01-04_11-30-00",
-        "2027-01-04 at 11.30.00",
-        "2027-01-04-11:30:00",
-        "2027-01-04+11:30:00",
         "\u200e2027\u201101\u201104\u00a009:30\u00a0\u221201:00",
         "2027-01-03T24:00-10:30",
         "2027-01-04 12:30 AM -10:00",
         "2027-01-04 12:30 PM +02:00",
+        "2027-01-04T05:30-05:00",  # date -Iminutes
+        "Mon Jan  4 14:30:00 +04 2027",
+        "2027-01-04 16:00 UTC+5:30",
         "@1799058600",
     ],
 )
@@ -81,6 +72,13 @@ def test_unambiguous_time_is_read(text):
         *("1/4/2027, 10:30:00 AM", "04.01.2027 10:30", "Jan 04 10:30:00", "27-01-04 10:30"),
         *("2027-01-04 13:30 PM", "2027-01-04 0:30 AM", "2027-01-04 10:30 +0100 PM"),
         *("Tue 2027-01-04 10:30", "2027-02-30", "2027-01-04 24:01", "2027-01-04 10:60"),
+        *(
+            f"2027-01-04 10:30{rest}"
+            for rest in (" -5 min", " +10 sec", " +2 hours", " -5", " -10")
+        ),
+        *(f"2027-01-04 10:30{rest}" for rest in ("\u201311:00", " \u201311:00", "-11:00", "-11")),
+        *(f"2027-01-04T10:30:00{rest}" for rest in (" -10 min", "\u201311:00", "-11:00:00", " -5")),
+        *("2027-01-04 10:30 -10:00 hours", "2027-01-04 10:30 -05 (minutes)", "2027-01-04 1030"),
         *("2027-01-04010:30", "2027-01-04T10:30:00." + "0" * 100_000),
     ],
     ids=lambda text: text[:40],
@@ -140,8 +138,8 @@ def random_time(rng):
 
 def test_random_times_are_read_in_every_format():
     rng = random.Random(0)
-    dates = ["%Y-%m-%d", "%Y/%m/%d", "%a, %d %b %Y", "%A %B %d, %Y", "%d-%b-%Y"]
-    clocks = ["%H:%M:%S", "%I:%M:%S %p", "%H.%M.%S", "%H%M%S", "%H:%M:%S.%f"]
+    dates = ["%Y-%m-%d", "%Y/%m/%d", "%a, %d %b %Y", "%A %B %d, %Y", "%d/%b/%Y"]
+    clocks = ["%H:%M:%S", "%I:%M:%S %p", "%H:%M:%S.%f"]
     for _ in range(300):
         moment = random_time(rng)
         layout = f"{rng.choice(dates)} {rng.choice(clocks)}{rng.choice(['', ' ', ' GMT'])}%z"
@@ -154,8 +152,7 @@ def test_random_iso_times_are_read_as_python_reads_them():
     for _ in range(300):
         moment = random_time(rng).replace(microsecond=rng.randrange(10**6))
         precision = rng.choice(["minutes", "seconds", "milliseconds", "microseconds"])
-        text = moment.isoformat(rng.choice("Tt _-/@,.:"), precision)
-        text = text[:11] + text[11:].replace(":", rng.choice([":", ""]))
+        text = moment.isoformat("T" if precision == "minutes" else rng.choice("Tt "), precision)
         assert parse_moment(text) == AtTime(datetime.fromisoformat(text).timestamp()), text
 
 

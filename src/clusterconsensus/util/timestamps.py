@@ -1,8 +1,8 @@
 """Reads a date and a time as people type them, and as logs and other programs print them.
 
-A text with two possible meanings is refused: ``10.30``, ``10-15``, ``1/4/2027``, a date without a
-year, or the name of a foreign zone. ``datetime.fromisoformat`` would not do, because it reads
-``10.30`` as ten o'clock, and differs between versions of Python.
+A text with two possible meanings is refused: ``10.30``, ``10:30-11:00``, ``1/4/2027``, a date
+without a year, or the name of a foreign zone. ``datetime.fromisoformat`` would not do, because it
+reads ``10.30`` as ten o'clock, and differs between versions of Python.
 """
 
 from __future__ import annotations
@@ -22,36 +22,26 @@ _UTC_NAMES = ("z", "ut", "utc", "gmt")
 _WEEKDAY = r"(?:(?P<weekday>[a-z]{3,9})\.?,? )?"
 _YEAR = r"(?P<year>\d{4})"
 _MONTH_NAME = r"(?P<month>[a-z]{3,9})\.?"
-_DAY = r"(?P<day>\d\d?)(?:st|nd|rd|th)?"
+_DAY = r"(?P<day>\d\d?)"
 _DATES = (
-    rf"{_YEAR}(?P<mark>[-/.])(?P<month>\d\d?)(?P=mark)(?P<day>\d\d?)",
-    rf"{_YEAR}(?P<month>\d\d)(?P<day>\d\d)(?=t)",  # alone, it could be any number
-    rf"{_DAY}\.?[-/ ]{_MONTH_NAME}(?:[-/]|,? ){_YEAR}",
+    rf"{_YEAR}(?P<mark>[-/])(?P<month>\d\d?)(?P=mark){_DAY}",
+    rf"{_DAY}[/ ]{_MONTH_NAME}[/ ]{_YEAR}",
     rf"{_MONTH_NAME} {_DAY},? {_YEAR}",
 )
-_SEPARATOR = r"(?:,? (?:at |- )?|[^\d+]|\+(?=\d\d:\d\d:))"
-"""Precedes the time. In ``2027-01-04+01:00``, the plus sign begins a zone."""
-_FRACTION = r"(?:[.,:](?P<fraction>\d*))?"
-_HALF = r" ?(?P<half>[ap])\.? ?m\.?"
-_CLOCKS = (
-    rf"(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d){_FRACTION})?(?:{_HALF})?",
-    rf"(?P<hour>\d\d?)(?P<dot>[-._])(?P<minute>\d\d)(?P=dot)(?P<second>\d\d){_FRACTION}(?:{_HALF})?",
-    rf"(?P<hour>\d\d)(?P<minute>\d\d)(?:(?P<second>\d\d){_FRACTION})?",
-    rf"(?P<hour>\d\d?){_HALF}",
-    r"(?P<hour>\d\d)(?!-\d\d?(?![:\d]))",  # in 10-05, the 05 could be minutes or a zone
+_CLOCK = (
+    r"(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?"
+    r"(?: ?(?P<half>[ap])m)?"
 )
 _OFFSET = (
-    r"(?:utc|gmt)? ?(?P<sign>[-+])"
-    r"(?P<offset>(?:[01]\d|2[0-3])(?::?[0-5]\d){1,2}|0?\d:[0-5]\d|0?\d|1[0-4])"
+    r"(?P<base>utc|gmt)?(?P<sign>[-+])(?P<offset>(?:0?\d|1[0-4])(?::?(?:00|15|30|45))?)"
+    r"(?:(?<=gmt[-+]\d{4}) \([^()]+\))?"  # JavaScript adds the zone's name
 )
-_ZONE_REMARK = r" (?![ap]m$)[a-z]{2,5}| [-+]\d{2,4}| \([^()]+\)|\[[\w/+-]+\]"
-"""What Go, JavaScript and Java print after an offset."""
-_ZONE = rf"(?: ?(?:{_OFFSET}(?:{_ZONE_REMARK})?|(?P<zone>[a-z]{{1,5}})(?:\[utc\])?))?"
+_ZONE = rf"(?:(?P<space> )?(?:{_OFFSET}|(?P<zone>[a-z]{{1,5}})))?"
 _LAYOUTS = (
-    *(f"{date}(?:{_SEPARATOR}{clock}{_ZONE})?" for date in _DATES for clock in _CLOCKS),
-    f"{_MONTH_NAME} {_DAY} {_CLOCKS[0]}{_ZONE} {_YEAR}",  # date
-    f"{_DAY} {_MONTH_NAME} {_CLOCKS[0]}{_ZONE} {_YEAR}",  # date, in Britain
-    f"{_MONTH_NAME} {_DAY} {_CLOCKS[0]} {_YEAR}{_ZONE}",  # git
+    *(f"{date}(?:(?P<separator>[t:]|,? ){_CLOCK}{_ZONE})?" for date in _DATES),
+    f"{_MONTH_NAME} {_DAY} {_CLOCK}{_ZONE} {_YEAR}",  # date
+    f"{_DAY} {_MONTH_NAME} {_CLOCK}{_ZONE} {_YEAR}",  # date, in Britain
+    f"{_MONTH_NAME} {_DAY} {_CLOCK} {_YEAR}{_ZONE}",  # git
 )
 """They are compiled on demand, because every command imports this module."""
 _UNIX_TIME = r"@(\d{1,11}(?:\.\d+)?)"
@@ -71,6 +61,8 @@ def parse_timestamp(text: str) -> float | None:
     for layout in _LAYOUTS:
         if found := re.fullmatch(_WEEKDAY + layout, lowered, re.ASCII):
             fields = {name: value for name, value in found.groupdict().items() if value}
+            if "offset" in fields and not _is_plain_offset(fields):
+                return None
             try:
                 times = _unix_times(_wall_time(fields), fields)
             except (ValueError, OverflowError, OSError):
@@ -86,6 +78,16 @@ def parse_timestamp(text: str) -> float | None:
                 f"{text!r} occurs twice or never in the local time zone: add a zone, such as +01:00"
             )
     return None
+
+
+def _is_plain_offset(fields: Mapping[str, str]) -> bool:
+    """Return False if an offset could be an amount (``10:30 -10``) or an end (``10:30-11:00``)."""
+    if "base" in fields:
+        return True
+    digits = len(fields["offset"].replace(":", ""))
+    if "second" in fields or fields.get("separator") == "t":  # as programs print a time
+        return digits in (2, 4)
+    return digits == 4 and ("space" in fields or fields["sign"] == "+")
 
 
 def _wall_time(fields: Mapping[str, str]) -> datetime:
@@ -116,8 +118,8 @@ def _unix_times(wall: datetime, fields: Mapping[str, str]) -> set[float]:
     zone = fields.get("zone")
     if "offset" in fields or zone in _UTC_NAMES:
         digits = fields.get("offset", "00").replace(":", "")
-        digits = ("0" * (len(digits) % 2) + digits).ljust(6, "0")
-        offset = timedelta(hours=int(digits[:2]), minutes=int(digits[2:4]), seconds=int(digits[4:]))
+        digits = ("0" * (len(digits) % 2) + digits).ljust(4, "0")
+        offset = timedelta(hours=int(digits[:2]), minutes=int(digits[2:]))
         signed = -offset if fields.get("sign") == "-" else offset
         return {wall.replace(tzinfo=timezone(signed)).timestamp()}
     times = {wall.timestamp(), wall.replace(fold=1).timestamp()}
