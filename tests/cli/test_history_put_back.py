@@ -10,7 +10,7 @@ from decimal import Decimal
 from enum import Enum
 from ipaddress import IPv4Address
 from pathlib import PurePosixPath
-from typing import Any, Generic, NamedTuple, TypedDict, TypeVar
+from typing import Annotated, Any, Final, Generic, NamedTuple, NotRequired, TypedDict, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -265,3 +265,25 @@ def test_command_prints_the_right_value_but_exits_with_3_if_call_would_change_it
     assert (done.status, json.loads(done.output)) == (3, {"17": {"cents": 1990}})
     assert "from Python, because 'call' would change prices[17].cents" in done.errors
     assert [run(*words, part).status for part in ("prices[17].cents", "")] == [0, 0]
+
+
+@dataclass
+class Unit:
+    name: str
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    "annotation", [Annotated[list[int], Unit("cents")], list[Annotated[int, []]], Final[list[int]]]
+)
+def test_field_with_unhashable_metadata_or_a_qualifier_returns_unchanged(annotation):
+    record = make_dataclass("Record", [("field", annotation)])
+    assert problem_of(record, record([1]), ".field") == ""
+    assert problem_of(record, record([1]), ".field[0]") == ""
+
+
+def test_optional_key_of_a_typed_dict_returns_unchanged():
+    class Options(TypedDict):
+        days: NotRequired[list[date]]
+
+    assert problem_of(Options, {"days": [date(2027, 1, 4)]}, "[days]") == ""

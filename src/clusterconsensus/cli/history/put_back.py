@@ -29,12 +29,12 @@ def put_back_problem(part: Part, copy: Plain) -> str:
     Arguments:
         copy: The result of ``part.read``, which the command prints.
     """
-    declared = part.declared()
-    value = declared.value
-    annotation = type(value) if type(value) in _JSON_SCALARS else declared.annotation
-    # A value that is passed together with its key, as in {"17": VALUE}, is converted twice.
-    conversions = [received, received_with_typed_keys] if declared.has_typed_key else [received]
     try:
+        declared = part.declared()
+        value = declared.value
+        annotation = type(value) if type(value) in _JSON_SCALARS else declared.annotation
+        # A value that is passed together with its key, as in {"17": VALUE}, is converted twice.
+        conversions = [received, received_with_typed_keys] if declared.has_typed_key else [received]
         packed = msgspec.msgpack.encode(json.loads(to_json(copy)))
         for conversion in conversions:
             if (path := _changed_path(value, conversion(packed, annotation))) is not None:
