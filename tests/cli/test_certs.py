@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import ssl
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.cli import main
+from clusterconsensus.transport.certificate_files import CERTIFICATE, fault_in_content
 from clusterconsensus.transport.tls import CLIENT_NAME, Tls
 from tests.transport.certificates import authority, handshake, names_of
 
@@ -275,3 +277,17 @@ def test_replaced_key_is_private_although_the_old_one_was_not(tmp_path: Path) ->
     old = key.read_bytes()
     assert main(["certs", "member", str(tmp_path), "a", "--replace"]) == 0
     assert (key.stat().st_mode & 0o777, key.read_bytes() != old) == (0o600, True)
+
+
+@pytest.mark.parametrize("name", ["shop certs", "ada's", "$HOME;x"])
+def test_suggested_command_keeps_the_directory_as_one_argument(name, tmp_path, capsys):
+    assert certs("authority", tmp_path / name) == 0
+    suggestion = re.search("clusterconsensus certs member .*", capsys.readouterr().out)[0]
+    assert suggestion == shlex.join(
+        ["clusterconsensus", "certs", "member", f"{tmp_path}/{name}", "ID"]
+    )
+
+
+@pytest.mark.parametrize("data", [b"-----BEGIN X-----\\nAA", b"\x30\x82\1\0\x30\0\0\0"])
+def test_suggested_conversion_quotes_the_path(data):
+    assert " 'my certs/a.pem'" in fault_in_content("my certs/a.pem", data, CERTIFICATE)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import json
 import os
 import sys
 from pathlib import Path
@@ -10,6 +12,8 @@ import pytest
 
 from clusterconsensus import __version__
 from clusterconsensus.cli import demo, main
+from clusterconsensus.cli.commands import call
+from clusterconsensus.cli.output import print_json
 from tests.harness.commands import run_process
 from tests.support.patience import PATIENCE
 
@@ -145,3 +149,22 @@ def test_command_with_missing_dependency_names_the_extra(
         assert line.startswith(f"clusterconsensus: {command.split()[0]} needs "), line
         assert line.endswith(f": pip install 'clusterconsensus[{extra}]'"), line
     assert run.stdout.split() == ["2"] * len(commands)
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("encoding", "errors"),
+    [
+        ("latin-1", "strict"),
+        ("ascii", "surrogateescape"),
+        ("ascii", "replace"),
+        ("utf-8", "strict"),
+    ],
+)
+def test_result_is_valid_json_in_any_encoding_of_the_output(encoding, errors, monkeypatch):
+    text = "9 \u20ac for \u0141ucja's caf\u00e9 \U0001f600"
+    output = io.TextIOWrapper(io.BytesIO(), encoding, errors)
+    monkeypatch.setattr(sys, "stdout", output)
+    monkeypatch.setattr(call, "run", lambda options: print_json(result=text) or 0)
+    assert main(["call", "refund", "--address=127.0.0.1:1", "--cluster=shop"]) == 0
+    assert json.loads(output.buffer.getvalue().decode(encoding)) == {"result": text}

@@ -23,6 +23,8 @@ from clusterconsensus.util.units import (
 TLS_FILES = ("certificate", "key", "authority")
 
 _URL = re.compile(r"https?://([^/]*)/?", re.IGNORECASE)
+_EARLIER_GRANT = re.compile(r"=\s*(read|submit|admin)\b")
+"""An earlier item of a list, which would become part of a common name."""
 _DEFAULT_SETTINGS = Settings()
 
 
@@ -188,16 +190,16 @@ def _value_of(name: str, text: str) -> float | str:
 
 def urls(text: str) -> list[str]:
     """Split a list of URLs."""
-    return [url.strip().removesuffix("/") for url in text.split(",")]
+    return [url.removesuffix("/") for url in " ".join(items(text)).split() or [text]]
 
 
 def grants(text: str) -> list[tuple[str, list[str]]]:
     """Parse permissions by common name, such as ``patroni=read+submit,backup=admin``."""
     parsed = []
-    for each in text.split(","):
+    for each in items(text) or [text]:
         name, _, permissions = map(str.strip, each.rpartition("="))
-        if not name:
-            raise ValueError(f"must be NAME=PERMISSION+..., not {each!r:.200}")
+        if not name or _EARLIER_GRANT.search(name):
+            raise ValueError(f"must be NAME=PERMISSION+..., with commas between, not {each!r:.200}")
         parsed.append((name, permissions.split("+")))
     return parsed
 

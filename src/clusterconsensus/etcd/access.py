@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import DeniedError, SettingsError
 from clusterconsensus.transport.tls import CLIENT_NAME, Tls, common_names_in, names_in
+from clusterconsensus.util.printable import printable
 
 
 class Identity(NamedTuple):
@@ -25,8 +27,8 @@ class Identity(NamedTuple):
         grant = f"{self.name or 'COMMON_NAME'}={'+'.join(sorted(needed | self.permissions))}"
         raise DeniedError(
             f"permission denied: the client lacks {' and '.join(missing)}; add the DNS name "
-            f"{names} to its certificate, or start the member with --etcd-allow {grant!r} "
-            "(EtcdFront: allow=)"
+            f"{names} to its certificate, or start the member with --etcd-allow "
+            f"{printable(shlex.quote(grant))} (EtcdFront: allow=)"
         )
 
 
