@@ -78,7 +78,7 @@ EXAMPLES: list[Message] = [
     Promise(BALLOT, Refusal.NONE, BALLOT, LAST, (ENTRY,), True, 2.5, ACKNOWLEDGED),
     PromisePull(BALLOT, 42),
     PromisePart(BALLOT, 42, (ENTRY,), False),
-    Accept(BALLOT, LAST, (ENTRY,), 41, 5, 2, ACKNOWLEDGED),
+    Accept(BALLOT, LAST, (ENTRY,), 41, 5, 2, ACKNOWLEDGED, ("c",)),
     Accepted(
         BALLOT,
         42,
@@ -95,6 +95,7 @@ EXAMPLES: list[Message] = [
         2.5,
         BUILD,
         True,
+        "0.17.0",
     ),
     Reject(BALLOT, Refusal.GAP, BALLOT, 41, 12, 5),
     Submit(9, Group(3, 1, 2, 1, b"\x91\xc4\x03x=1"), b"\x80"),
@@ -130,6 +131,24 @@ EXAMPLES: list[Message] = [
 EARLIER: dict[str, Message] = {
     "Promise of 6": Promise(BALLOT, Refusal.NONE, BALLOT, LAST, (ENTRY,), True),
     "Promise of 7": Promise(BALLOT, Refusal.NONE, BALLOT, LAST, (ENTRY,), True, 2.5),
+    "Accept of 7": Accept(BALLOT, LAST, (ENTRY,), 41, 5, 2, ACKNOWLEDGED),
+    "Accepted of 15": Accepted(
+        BALLOT,
+        42,
+        5,
+        41,
+        0xDEADBEEF,
+        2,
+        False,
+        True,
+        1.5,
+        Condition.DIVERGED,
+        83,
+        2**48,
+        2.5,
+        BUILD,
+        True,
+    ),
     "Accept of 6": Accept(BALLOT, LAST, (ENTRY,), 41, 5, 2),
     "Accepted of 13": Accepted(
         BALLOT, 42, 5, 41, 0xDEADBEEF, 2, False, True, 1.5, Condition.DIVERGED, 83, 2**48, 2.5

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
+from clusterconsensus import WrongDirectoryError
 from clusterconsensus.consensus import effects, events
-from clusterconsensus.consensus.messages import Accepted, Group
+from clusterconsensus.consensus.messages import Accept, Accepted, Group
 from clusterconsensus.consensus.sessions import decode_groups, encode_groups, encode_requests
 from clusterconsensus.consensus.types import Entry, EntryKind
-from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL
-from tests.consensus.one import FIRST, A, B, C, One, noop, of_kind
+from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL, SALT_LEVEL
+from tests.consensus.one import FIRST, A, B, C, One, noop, of_kind, sent
 
 
 def group(number: int) -> Group:
@@ -41,7 +44,7 @@ def test_entries_use_new_feature_level_only_when_all_members_support_it() -> Non
     hear(one, FEATURE_LEVEL, FEATURE_LEVEL + 1)
     assert written(one, 3) == FEATURE_LEVEL
     hear(one, FEATURE_LEVEL, 2)
-    assert written(one, 4) == OLDEST_LEVEL, "c is an older program again"
+    assert written(one, 4) == FEATURE_LEVEL, "an older program cannot lower the level"
 
 
 def test_new_cluster_uses_newest_feature_level_despite_silent_member() -> None:
@@ -98,3 +101,58 @@ def test_a_rise_of_the_feature_level_is_logged_once_without_a_change() -> None:
         assert one.local.log.last_seq == last + 1
     (mark,) = decode_groups(one.local.log.entry(last + 1).payload)
     assert mark.level == FEATURE_LEVEL
+
+
+@pytest.mark.essential
+def test_report_of_a_member_that_has_fallen_silent_does_not_raise_the_level() -> None:
+    """The member may have been stopped for a rollback."""
+    one = One()
+    one.lead()
+    master = one.replica.master
+
+    def beat(*levels: int) -> None:
+        accepts = sent(one.tick(one.local.settings.heartbeat_seconds), Accept)
+        for name, level in zip((B, C), levels, strict=False):
+            one.receive(name, Accepted(one.ballot, 2, accepts[-1].round, 0, 0, level))
+
+    beat(FEATURE_LEVEL - 1, FEATURE_LEVEL)
+    assert one.local.level_held_by == ("b",)
+    silent_at = one.local.now + one.local.settings.election_timeout_seconds
+    while one.local.now <= silent_at:
+        beat(FEATURE_LEVEL - 1)
+    beat(FEATURE_LEVEL)
+    assert (master.rules_level(), one.local.level_held_by) == (FEATURE_LEVEL - 1, ("c",))
+    beat(FEATURE_LEVEL, FEATURE_LEVEL)
+    assert (master.rules_level(), one.local.level_held_by) == (FEATURE_LEVEL, ())
+
+
+def test_rise_that_was_not_committed_does_not_count_in_a_later_ballot() -> None:
+    one = One()
+    one.local.applied_level = FEATURE_LEVEL - 1
+    one.local.rules_level = FEATURE_LEVEL
+    one.lead()
+    hear(one, FEATURE_LEVEL)
+    assert written(one, 1) == FEATURE_LEVEL - 1
+
+
+@pytest.mark.essential
+def test_member_does_not_lead_a_log_of_a_higher_level() -> None:
+    payload = encode_groups([group(1)], FEATURE_LEVEL + 1)
+    one = One(Entry.make(2, FIRST, EntryKind.CHANGES, 1.0, payload))
+    with pytest.raises(WrongDirectoryError, match="install the newer release again"):
+        one.lead()
+
+
+def test_each_entry_gets_its_own_salt_once_all_members_support_that() -> None:
+    one = One()
+    one.local.secret = b"secret"
+    one.lead()
+
+    def salt(number: int) -> bytes:
+        written(one, number)
+        return decode_groups(one.local.log.entry(one.local.log.last_seq).payload)[0].salt
+
+    hear(one, SALT_LEVEL - 1, SALT_LEVEL)
+    assert salt(1) == b""
+    hear(one, SALT_LEVEL, SALT_LEVEL)
+    assert len({salt(2), salt(3), b""}) == 3

@@ -95,14 +95,14 @@ def test_applied_event_lowers_neither_version_nor_level_nor_newest_change():
 
 def test_new_master_keeps_the_level_of_the_applied_changes():
     one = One()
-    one.local.rules_level = FEATURE_LEVEL - 1
+    one.local.applied_level = FEATURE_LEVEL - 1
     one.lead()
     assert one.local.rules_level == FEATURE_LEVEL - 1
 
 
 def test_batch_does_not_lower_the_level_that_is_in_use():
     one = One()
-    one.local.rules_level = FEATURE_LEVEL
+    one.local.applied_level = FEATURE_LEVEL
     one.lead()  # b reports an older level, and c none
     one.turn(events.SubmitLocal(1, group()))
     assert one.local.rules_level == FEATURE_LEVEL

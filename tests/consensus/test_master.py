@@ -401,18 +401,23 @@ def test_cluster_feature_level_is_minimum_over_members() -> None:
     one = led()
     master = one.replica.master
     one.receive(B, Accepted(one.ballot, 2, 1, 0, 0, 2))
-    one.receive(C, Accepted(one.ballot, 2, 1, 0, 0, 9))
+    one.receive(C, Accepted(one.ballot, 2, 1, 0, 0, FEATURE_LEVEL + 1))
     assert master.rules_level() == 2, "no more than b knows"
-    one.receive(B, Accepted(one.ballot, 2, 1, 0, 0, 9))
+    one.receive(B, Accepted(one.ballot, 2, 1, 0, 0, FEATURE_LEVEL + 1))
     assert master.rules_level() == FEATURE_LEVEL, "no more than this member knows itself"
     one.receive(C, Accepted(one.ballot, 2, 1, 0, 0, 2))
-    assert master.rules_level() == 2, "c was replaced by an older program"
-    one.receive(C, Accepted(one.ballot, 2, 1, 0, 0, 9))
+    assert master.rules_level() == FEATURE_LEVEL, "an older program cannot lower the level"
     master.append_configuration(configuration_entry(3, one.ballot, A, B, C, D).payload)
     assert master.rules_level() == FEATURE_LEVEL, "d was not heard yet"
     assert {beat.level for beat in sent(one.tick(0.1), Accept)} == {FEATURE_LEVEL}
-    # A removed member is ignored.
-    one.receive(D, Accepted(one.ballot, 3, 1, 0, 0, 2))
+
+
+def test_removed_member_does_not_hold_the_feature_level_back() -> None:
+    one = led()
+    master = one.replica.master
+    master.append_configuration(configuration_entry(3, one.ballot, A, B, C, D).payload)
+    for name, level in ((D, 2), (B, FEATURE_LEVEL), (C, FEATURE_LEVEL)):
+        one.receive(name, Accepted(one.ballot, 2, 1, 0, 0, level))
     assert master.rules_level() == 2
     master.keep_sending[D] = math.inf
     master.append_configuration(configuration_entry(4, one.ballot, A, B, C).payload)

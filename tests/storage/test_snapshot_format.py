@@ -7,10 +7,12 @@ from collections.abc import Callable
 from pathlib import Path
 from zlib import crc32
 
+import msgspec
 import pytest
 
 from clusterconsensus.consensus.types import Configuration, Position
 from clusterconsensus.errors import DamagedError, WrongDirectoryError
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.storage import snapshot_format
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.snapshot_format import (
@@ -138,11 +140,11 @@ def test_newer_format_version_is_refused_and_file_is_kept(
 ) -> None:
     files = disk()
     with monkeypatch.context() as future:
-        future.setattr(snapshot_format, "FORMAT_VERSION", 2)
+        future.setattr(snapshot_format, "FORMAT_VERSION", 3)
         data = file_bytes(7)
     path = snapshot_path(PATH, 7)
     write_raw(files, path, data)
-    with pytest.raises(WrongDirectoryError, match="has format version 2; this program reads"):
+    with pytest.raises(WrongDirectoryError, match="has format version 3; this program reads"):
         SnapshotStore(files, PATH).open()
     assert files.list_directory(PATH) == [path.rpartition("/")[2]]
 
@@ -213,3 +215,13 @@ def test_wrong_chunk_order_with_valid_checksums_is_detected() -> None:
         write_raw(files, path, data)
         with pytest.raises(DamagedError, match=r"out of order|invalid continuation flag"):
             examine(files, path)
+
+
+@pytest.mark.essential
+def test_snapshot_of_a_higher_feature_level_is_refused_and_kept() -> None:
+    files, path = disk(), snapshot_path(PATH, 7)
+    newer = msgspec.structs.replace(head(7), level=FEATURE_LEVEL + 1)
+    write_raw(files, path, b"".join(encode(newer, [], b"state")))
+    with pytest.raises(WrongDirectoryError, match="install the newer release again"):
+        SnapshotStore(files, PATH).open()
+    assert files.list_directory(PATH) == [path.rpartition("/")[2]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import reprlib
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
@@ -10,6 +11,7 @@ from clusterconsensus import machine
 from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, check_nesting
 from clusterconsensus.consensus.sessions import Request
 from clusterconsensus.errors import ConsensusError, InvalidChangeError
+from clusterconsensus.feature_levels import OLDEST_MEMBER_LEVEL
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.state import Codec, State, hooks_of, is_built_in
 from clusterconsensus.util.clean_context import warn_of_decimal_settings
@@ -40,16 +42,25 @@ async def encode_when_known(
 ) -> tuple[EncodedT, float]:
     """Encode again once the feature level is known. Also return the rest of the timeout.
 
+    On old data, the level rises only when the last member has started, so that is awaited too.
+
     Raises:
         ConsensusError: the state's refusal, if the level is indeed too low.
         NotAppliedError: timed out, or the member has stopped.
     """
-    left = await serving().reads.confirm_level(timeout)
-    serving()
+    driver = serving()
+    left = await driver.reads.confirm_level(timeout)
+    deadline = driver.clock() + left
+    while serving().membership.feature_level() < OLDEST_MEMBER_LEVEL and left:
+        await asyncio.sleep(min(left, driver.parts.settings.heartbeat_seconds))
+        left = max(0.0, deadline - driver.clock())
     try:
         return encode(), left
     except LevelTooLowError as error:
-        raise error.refusal from None
+        refusal = error.refusal
+        if names := ", ".join(map(repr, driver.membership.level_held_by())):
+            refusal = type(refusal)(f"{refusal}: upgrade and start, or else remove, {names}")
+        raise refusal from None
 
 
 class ChangeEncoder:

@@ -110,6 +110,7 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         directory=printable(parts.directory),
         missing_members=_missing_members(driver, identity) if local.leads else (),
         connection_errors=driver.quorum_monitor.connection_errors() if local.leads else {},
+        too_old_members=driver.membership.too_old_members(),
         transfers=driver.quorum_monitor.transfers.read(),
         state_version=max(1, parts.applier.version),
         declared_version=local.build.version,

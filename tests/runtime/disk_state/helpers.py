@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from clusterconsensus.runtime.disk_state.bookmark import Bookmark
+from clusterconsensus.runtime.disk_state import bookmark as bookmarks
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.storage.files import RealFiles
 from tests.participant.helpers import STEADY, cluster
@@ -33,11 +33,15 @@ def snapshots_in(directory):
     return sorted(Path(directory).glob("snapshot-*.snap"))
 
 
+def read_bookmark(directory):
+    return records.read(RealFiles(), f"{directory}/bookmark", bookmarks.Labelled)[1]
+
+
 def edit_bookmark(directory, head=None, **fields):
     """Write an intact bookmark that differs from the member's in some fields."""
-    bookmark = records.read(RealFiles(), f"{directory}/bookmark", Bookmark)
+    bookmark = read_bookmark(directory)
     bookmark = replace(bookmark, head=replace(bookmark.head, **head or {}), **fields)
-    records.write(RealFiles(), str(directory), "bookmark", bookmark, sync=False)
+    bookmarks.write(RealFiles(), str(directory), bookmark)
 
 
 async def form(members, names, make_state=Ledger):

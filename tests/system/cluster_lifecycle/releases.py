@@ -46,6 +46,9 @@ ALL_RELEASES = [
 ]
 """The releases, oldest first. The store and ``Machine`` begin at level 3."""
 
+PREVIOUS = ALL_RELEASES[-1]
+"""The only release whose members, clients and workers may run beside this version."""
+
 RELEASES = {release.level: release.commit for release in reversed(ALL_RELEASES)}
 """The commit of the first release of each feature level."""
 

@@ -10,23 +10,26 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from weakref import WeakKeyDictionary
 
 import msgspec
 
 from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.membership_changes import MembershipChange
 from clusterconsensus.consensus.messages import Action, JoinAsk, MembershipReply
-from clusterconsensus.consensus.types import Incarnation, Member, Role, Seat
+from clusterconsensus.consensus.progress import Progress
+from clusterconsensus.consensus.types import Incarnation, Member, Role, Seat, member_id_of
 from clusterconsensus.errors import (
     ConsensusError,
     DiskFullError,
     ParticipantClosedError,
     RemovedError,
 )
-from clusterconsensus.feature_levels import OLDEST_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL, OLDEST_MEMBER_LEVEL
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.requests.membership_requests import JoinRequests, MembershipRequests
 from clusterconsensus.runtime.status import CatchUp, MembershipChanged, Removed
+from clusterconsensus.util.printable import printable
 
 MAX_JOINS = 64
 """Maximum number of join requests that one member forwards concurrently."""
@@ -103,6 +106,8 @@ class MembershipTracker:
         """Whether this member was last recorded as the only voter; None if not yet recorded."""
         self._catch_up_reported_at: dict[Incarnation, float] = {}
         """When the progress of each learner that awaits promotion was last published."""
+        self._too_old: WeakKeyDictionary[Progress, tuple[int, str]] = WeakKeyDictionary()
+        """For each follower whose release was refused, its last accepted round and the reason."""
         self.removed: RemovedError | None = None
         """The error that calls fail with once this member has been removed (M8)."""
 
@@ -132,6 +137,36 @@ class MembershipTracker:
         # older version announces that level until all members have reported. So use the level of
         # the changes that this member has applied.
         return max(OLDEST_LEVEL, local.rules_level)
+
+    def level_held_by(self) -> tuple[str, ...]:
+        """Return the ids of the members that keep the feature level below this release's."""
+        local = self._local
+        if local.level_held_by or local.leads:
+            return local.level_held_by
+        # A master that names no member runs an earlier release, or the level is not held back.
+        is_held = self.feature_level() < FEATURE_LEVEL
+        return (member_id_of(local.master_ballot.owner),) if is_held else ()
+
+    def refuses_release(self, source: Incarnation, sender: Member, ack: messages.Accepted) -> bool:
+        """Return whether an acknowledgement's sender is too old, and report it if so (R8)."""
+        master = self._parts.replica.master
+        if ack.level >= max(OLDEST_MEMBER_LEVEL, master.logged_level):
+            return False
+        release = f"release {printable(ack.release, 40)}" if ack.release else "a release"
+        reason = f"runs {release} with feature level {ack.level}, which is too old for this cluster"
+        self._envelopes.drop_too_old(sender, reason)
+        if (progress := master.progress.get(source)) is not None:
+            self._too_old[progress] = progress.round, reason
+        return True
+
+    def too_old_members(self) -> dict[str, str]:
+        """Return ``Status.too_old_members``."""
+        reasons = {}
+        for name, progress in self._parts.replica.master.progress.items():
+            last_round, reason = self._too_old.get(progress, (None, ""))
+            if last_round == progress.round:  # an upgraded member acknowledges later rounds
+                reasons[member_id_of(name)] = reason
+        return reasons
 
     # -- joining
 

@@ -407,7 +407,7 @@ class TransferMaster(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., last_seq: _Optional[int] = ...) -> None: ...
 
 class Accept(_message.Message):
-    __slots__ = ("ballot", "previous", "entries", "commit", "round", "level", "acknowledged")
+    __slots__ = ("ballot", "previous", "entries", "commit", "round", "level", "acknowledged", "level_held_by")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
@@ -415,6 +415,7 @@ class Accept(_message.Message):
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_HELD_BY_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     previous: Position
     entries: _containers.RepeatedCompositeFieldContainer[Entry]
@@ -422,10 +423,11 @@ class Accept(_message.Message):
     round: int
     level: int
     acknowledged: Acknowledged
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., previous: _Optional[_Union[Position, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., commit: _Optional[int] = ..., round: _Optional[int] = ..., level: _Optional[int] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ...) -> None: ...
+    level_held_by: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., previous: _Optional[_Union[Position, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., commit: _Optional[int] = ..., round: _Optional[int] = ..., level: _Optional[int] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., level_held_by: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Accepted(_message.Message):
-    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds", "condition", "trust", "program", "wall_seconds", "build", "is_suspect")
+    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds", "condition", "trust", "program", "wall_seconds", "build", "is_suspect", "release")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     MATCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -441,6 +443,7 @@ class Accepted(_message.Message):
     WALL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     BUILD_FIELD_NUMBER: _ClassVar[int]
     IS_SUSPECT_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     match: int
     round: int
@@ -456,7 +459,8 @@ class Accepted(_message.Message):
     wall_seconds: float
     build: Build
     is_suspect: bool
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ..., condition: _Optional[_Union[Condition, str]] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ..., wall_seconds: _Optional[float] = ..., build: _Optional[_Union[Build, _Mapping]] = ..., is_suspect: bool = ...) -> None: ...
+    release: str
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ..., condition: _Optional[_Union[Condition, str]] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ..., wall_seconds: _Optional[float] = ..., build: _Optional[_Union[Build, _Mapping]] = ..., is_suspect: bool = ..., release: _Optional[str] = ...) -> None: ...
 
 class Reject(_message.Message):
     __slots__ = ("ballot", "refusal", "promised", "previous_seq", "hint", "round")

@@ -159,6 +159,8 @@ def to_json_form(message: Message) -> Any:
         _expand_group(form.group)
     if getattr(message, "acknowledged", None) == messages.NOTHING_ACKNOWLEDGED:
         form.acknowledged = UNSET
+    if getattr(message, "level_held_by", None) == ():
+        form.level_held_by = UNSET
     return form
 
 
