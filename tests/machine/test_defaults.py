@@ -24,6 +24,7 @@ from clusterconsensus.codec.models import encode_field
 from clusterconsensus.machine import screen
 from clusterconsensus.machine.defaults import computed as defaults
 from clusterconsensus.machine.defaults import sameness
+from clusterconsensus.machine.methods.unset_fields import UNSET_KEY
 from tests.machine.defaults import CODEC, logged, taking
 from tests.machine.helpers import NOW
 from tests.participant.helpers import STEADY, cluster, run
@@ -134,7 +135,7 @@ def test_logged_call_gives_every_member_the_same_arguments(annotation, plain):
     machine = taking(annotation)
     for args, named in (([plain], {}), ([], {"value": plain}), ([plain, plain], {"x": plain})):
         sent, change = ["take", args, named], logged(machine, args, named)
-        assert (len(change[1]), change[2].keys()) == (
+        assert (len(change[1]), change[2].keys() - {UNSET_KEY}) == (
             len(args),
             named.keys(),
         ) or annotation is Parsed
@@ -337,7 +338,7 @@ def test_partial_update_keeps_its_unset_fields():
         tags: list[str] = []
         id: UUID = pydantic.Field(default_factory=uuid4)
 
-    assert arrived(Patch, {"name": "x"}).model_fields_set == {"name", "id"}
+    assert arrived(Patch, {"name": "x"}).model_fields_set == {"name"}
 
 
 def test_default_that_would_change_on_its_way_is_not_logged():

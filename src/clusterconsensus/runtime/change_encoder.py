@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 from clusterconsensus import machine
 from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, check_nesting
 from clusterconsensus.consensus.sessions import Request
-from clusterconsensus.errors import ConsensusError, InvalidChangeError
-from clusterconsensus.feature_levels import OLDEST_MEMBER_LEVEL
+from clusterconsensus.errors import ConsensusError, InvalidChangeError, NotAppliedError
+from clusterconsensus.feature_levels import OLDEST_MEMBER_LEVEL, UNSET_LEVEL
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.state import Codec, State, hooks_of, is_built_in
 from clusterconsensus.util.clean_context import warn_of_decimal_settings
@@ -38,7 +38,7 @@ class LevelTooLowError(Exception):
 
 
 async def encode_when_known(
-    serving: Callable[[], Driver], encode: Callable[[], EncodedT], timeout: float | None
+    serving: Callable[[], Driver], encode: Callable[..., EncodedT], timeout: float | None
 ) -> tuple[EncodedT, float]:
     """Encode again once the feature level is known. Also return the rest of the timeout.
 
@@ -51,16 +51,19 @@ async def encode_when_known(
     driver = serving()
     left = await driver.reads.confirm_level(timeout)
     deadline = driver.clock() + left
-    while serving().membership.feature_level() < OLDEST_MEMBER_LEVEL and left:
+    while True:
+        may_rise = serving().membership.feature_level() < OLDEST_MEMBER_LEVEL
+        try:
+            return encode(is_level_known=True), left
+        except LevelTooLowError as error:
+            refusal = error.refusal
+        if not (may_rise and left):
+            break
         await asyncio.sleep(min(left, driver.parts.settings.heartbeat_seconds))
         left = max(0.0, deadline - driver.clock())
-    try:
-        return encode(), left
-    except LevelTooLowError as error:
-        refusal = error.refusal
-        if names := ", ".join(map(repr, driver.membership.level_held_by())):
-            refusal = type(refusal)(f"{refusal}: upgrade and start, or else remove, {names}")
-        raise refusal from None
+    if names := ", ".join(map(repr, driver.membership.level_held_by())):
+        refusal = type(refusal)(f"{refusal}: upgrade and start, or else remove, {names}")
+    raise refusal from None
 
 
 class ChangeEncoder:
@@ -91,12 +94,15 @@ class ChangeEncoder:
         # Each MessagePack container takes a byte, so short changes cannot be nested too deeply.
         self._shallow_bytes = MAX_NESTING if type(self._codec) is MsgpackCodec else 0
 
-    def encode(self, change: Any, what: str, *, may_attach: bool = True) -> bytes:
+    def encode(
+        self, change: Any, what: str, *, may_attach: bool = True, is_level_known: bool = False
+    ) -> bytes:
         """Validate and encode one change.
 
         Arguments:
             what: Names the change in error messages.
             may_attach: Whether there is room to attach defaults to a call of a ``Machine``.
+            is_level_known: Whether a low feature level is certainly the cluster's.
         """
         if self._decimal_checks:
             self._decimal_checks -= 1
@@ -131,7 +137,12 @@ class ChangeEncoder:
                 raise InvalidChangeError(f"{what}: {error}: {_shortened(change)}") from error
         if self._machine is not None:
             room = self._max_bytes if may_attach else 0
-            data = machine.screen(self._machine, self._codec, data, room)
+            logs_unset = machine.keeps_unset(self._machine, decoded)
+            if logs_unset and self._feature_level() < UNSET_LEVEL:
+                if not is_level_known:
+                    raise LevelTooLowError(NotAppliedError("the feature level is not known yet"))
+                logs_unset = False  # all fields arrive as set, as the older members expect
+            data = machine.screen(self._machine, self._codec, data, room, logs_unset=logs_unset)
             if len(data) > self._max_bytes:
                 raise InvalidChangeError(
                     f"{what} has {len(data)} bytes encoded with its defaults; max_change_bytes is "
@@ -140,18 +151,23 @@ class ChangeEncoder:
         return data
 
     def encode_batch(
-        self, changes: Sequence[Any], *, may_attach: bool = True
+        self, changes: Sequence[Any], *, may_attach: bool = True, is_level_known: bool = False
     ) -> tuple[Request, int]:
         """Validate and encode an atomic batch, and return it with its size in bytes."""
         data = [
-            self.encode(change, f"change {index} of the batch", may_attach=may_attach)
+            self.encode(
+                change,
+                f"change {index} of the batch",
+                may_attach=may_attach,
+                is_level_known=is_level_known,
+            )
             for index, change in enumerate(changes)
         ]
         # Count the framing too, or many small changes could exceed the message size limit.
         size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
         if size > self._max_bytes:
             if may_attach and self._machine is not None:
-                return self.encode_batch(changes, may_attach=False)
+                return self.encode_batch(changes, may_attach=False, is_level_known=is_level_known)
             raise InvalidChangeError(
                 f"the batch of {len(data)} changes has {size} bytes encoded; max_change_bytes is "
                 f"{self._max_bytes}"

@@ -53,6 +53,7 @@ from clusterconsensus.machine.defaults.sameness import (
 )
 from clusterconsensus.machine.fields import Field, record_fields, types_in
 from clusterconsensus.machine.methods.method import CODEC_ERRORS, Arguments, Method
+from clusterconsensus.machine.methods.spelling import check_spelling
 from clusterconsensus.machine.snapshots.evolution import Adapter, as_array
 from clusterconsensus.machine.snapshots.slots import Record, Slot
 from clusterconsensus.machine.snapshots.writer import WriterSchema
@@ -90,7 +91,8 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
        again on their own results.
 
     Raises:
-        TypeError, msgspec.ValidationError: no form gives every member the same arguments.
+        TypeError, msgspec.ValidationError: no form gives every member the same arguments, or a
+            field is omitted only because its key is misspelt.
     """
     # Find out what the conversion has done to the data. Decode the call again for that, because
     # validators may have modified the data that ``bound`` came from.
@@ -98,6 +100,7 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
     complete_form = []  # stays empty if the converted arguments cannot be encoded
     # Unless a comparison shows otherwise, assume that the conversion has computed fields.
     conversion_effect = _Change.FIELDS
+    has_kept_all_keys = False
     bound_args, bound_named = bound
     with suppress(*CODEC_ERRORS):  # the arguments may hold objects that only validators understand
         complete_form = _decode(encode([bound_args[1:], bound_named]))
@@ -105,6 +108,9 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
         sent = [*args, *named.values()]
         received = [*complete_args, *complete_named.values()]
         conversion_effect = _change_between(sent, received, _constant_defaults_by_key(method))
+        has_kept_all_keys = sent == received
+    if not has_kept_all_keys:
+        check_spelling(method, args, named, bound)
     is_unchanged = conversion_effect is _Change.NONE
     # A default that a dataclass inherits from its class does not show in the comparison.
     may_have_computed_fields = conversion_effect is _Change.FIELDS or _takes_inherited_defaults(

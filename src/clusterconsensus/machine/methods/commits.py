@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Any
 
 from clusterconsensus.machine.base import Machine, resolve
+from clusterconsensus.machine.methods.unset_fields import without_unset
 from clusterconsensus.util.clean_context import clean_context
 
 
@@ -25,7 +26,9 @@ class MethodCall(list[Any]):
     __match_args__ = ("method", "arguments")
 
     def __init__(self, change: list[Any], machine: Machine) -> None:
-        super().__init__(change)
+        name, args, named = change
+        super().__init__([name, args, without_unset(named)])
+        self._change = change
         self._machine = machine
 
     @property
@@ -39,7 +42,7 @@ class MethodCall(list[Any]):
         try:
             # ``resolve`` finds the method and converts the logged arguments to their types. The
             # clean context keeps the caller's context variables from affecting that.
-            method, (args, named) = clean_context().run(resolve, self._machine, self)
+            method, (args, named) = clean_context().run(resolve, self._machine, self._change)
         except Exception:  # the call was invalid, which its result already reports
             return {}
         bound = inspect.signature(method.function).bind(*args, **named)

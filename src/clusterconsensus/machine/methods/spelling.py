@@ -1,0 +1,121 @@
+"""Finds a key of a call that was meant for a field, which has got its default instead.
+
+Other unknown keys stay ignored: they come from a newer client, or from another service's payload.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import repeat
+from typing import Any, is_typeddict
+
+from clusterconsensus.codec.nesting import SETS
+from clusterconsensus.codec.records import is_array_like, is_model, is_root_model, tag_of, values_of
+from clusterconsensus.machine.fields import Field, encode_default, record_fields, record_types_in
+from clusterconsensus.machine.methods.method import Arguments, Method
+
+_SEPARATORS = str.maketrans("", "", "_-. ")
+
+
+def check_spelling(
+    method: Method, args: Sequence[object], named: Mapping[str, object], bound: Arguments
+) -> None:
+    """Raise ``TypeError`` if the conversion of a call to ``bound`` has lost such a key."""
+    for step, value in method.given_values(args, named, bound).items():
+        _check(method, args[step] if isinstance(step, int) else named[step], value)
+
+
+def _check(method: Method, plain: Any, value: Any) -> None:
+    """Check a value and its parts, given the data from which it was converted."""
+    kind: type = type(value)
+    if value is plain or type(plain) not in (dict, list):
+        return
+    if is_root_model(kind):
+        _check(method, plain, value.root)
+        return
+    if type(plain) is dict:
+        for record in _records_of(method, value):
+            _check_keys(method, record, plain, value)
+    for part, converted in _pairs(plain, value):
+        if type(part) in (dict, list):
+            _check(method, part, converted)
+
+
+def _pairs(plain: Any, value: Any) -> Iterable[tuple[object, object]]:
+    """Return each part of plain data with the value that it has become."""
+    kind: type = type(value)
+    if type(plain) is list:
+        if is_array_like(kind):
+            return zip(plain[len(tag_of(kind)) :], values_of(value).values(), strict=False)
+        if isinstance(value, SETS):  # it has no order, so one member stands for all
+            return zip(plain, repeat(next(iter(value), None)))
+        return zip(plain, value, strict=False) if isinstance(value, list | tuple | deque) else ()
+    parts = value if isinstance(value, dict) else values_of(value)
+    if isinstance(value, dict) and len(value) == len(plain) and value.keys() != plain.keys():
+        return zip(plain.values(), value.values(), strict=True)  # the keys were converted
+    return [(part, parts[key]) for key, part in plain.items() if key in parts]
+
+
+def _records_of(method: Method, value: object) -> list[type]:
+    """Return the record types that a value may have. A ``TypedDict`` leaves only its keys."""
+    if type(value) is not dict:
+        return [type(value)]
+    return [kind for kind, keys in _typed_dicts(method) if value.keys() <= keys]
+
+
+@lru_cache(maxsize=1024)
+def _typed_dicts(method: Method) -> list[tuple[type, set[str]]]:
+    kinds = filter(is_typeddict, record_types_in(*method.annotations.values()))
+    return [(kind, {field.key for field in record_fields(kind) or ()}) for kind in kinds]
+
+
+def _check_keys(method: Method, kind: type, plain: dict[Any, Any], value: Any) -> None:
+    keys, fields_by_spelling = _spellings(kind)
+    if plain.keys() <= keys:
+        return
+    kept = value if type(value) is dict else values_of(value)  # with the extra fields of a model
+    for key in plain:
+        if type(key) is not str or key in keys or key in kept:
+            continue
+        for field in fields_by_spelling.get(_spelling(key), ()):
+            is_retired = f"{kind.__name__}.{key}" in method.retired
+            if field.key not in plain and _has_default(value, field) and not is_retired:
+                raise TypeError(
+                    f"{kind.__name__} has no field {key!r:.80}, so {field.key!r} would get its "
+                    f"default: write {field.key!r}"
+                )
+
+
+def _has_default(record: Any, field: Field) -> bool:
+    """Return whether an omitted field has no value from a validator, which may rename keys."""
+    if type(record) is dict:
+        return field.key not in record
+    if is_model(type(record)):
+        return field.name not in record.model_fields_set
+    return field.default in (b"", encode_default(getattr(record, field.name, None)))
+
+
+@lru_cache(maxsize=1024)
+def _spellings(kind: type) -> tuple[set[str], dict[str, list[Field]]]:
+    """Return the keys of a record type, and its fields by the ``_spelling`` of all their names."""
+    fields = record_fields(kind) or ()
+    by_spelling: dict[str, list[Field]] = {}
+    for field in fields:
+        for name in _names(kind, field):
+            by_spelling.setdefault(_spelling(name), []).append(field)
+    return {*tag_of(kind), *(field.key for field in fields)}, by_spelling
+
+
+def _names(kind: type, field: Field) -> Iterator[str]:
+    """Yield the key of a field, its attribute, and its aliases, which a call cannot use."""
+    yield from (field.key, field.name)
+    described = getattr(kind, "__pydantic_fields__", {}).get(field.name)
+    alias = getattr(described, "validation_alias", None)
+    yield from (each for each in getattr(alias, "choices", [alias]) if isinstance(each, str))
+
+
+def _spelling(name: str) -> str:
+    """Return a name without its case and separators."""
+    return name.casefold().translate(_SEPARATORS)
