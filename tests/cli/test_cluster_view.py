@@ -21,6 +21,11 @@ def state(member: str, master: str, *members: str) -> dict[str, Any]:
         "ballot": {"instance": 3, "owner": f"{master}@1"},
         "master": {"id": master},
         "master_unchanged_seconds": 75.0,
+        "feature_level": FEATURE_LEVEL,
+        "version": "0.16.0",
+        "state_version": 1,
+        "declared_version": 1,
+        "connection_errors": {},
         "members": [{"id": name} for name in members],
     }
     return {"cluster": "shop", "member": member, "status": status, "findings": [], "row": None}
@@ -91,13 +96,12 @@ def test_recently_lost_master_is_shown_as_no_contact() -> None:
     assert seen.cells(seen.members["b"])["master seen"] == ("a, no contact", True)
 
 
-@pytest.mark.parametrize(("reported", "shown"), [({"version": "0.6.1"}, "0.6.1"), ({}, "0.1.0")])
-def test_each_member_shows_its_own_version(reported, shown):
+def test_each_member_shows_its_own_version():
     seen, data = ClusterView(), state("b", "a", "a", "b")
-    data["status"] |= {"stopped": "", "running_seconds": 5.0, "commit_sequence": 7, **reported}
+    data["status"] |= {"stopped": "", "running_seconds": 5.0, "commit_sequence": 7}
     data["status"] |= {"member": {"address": "b:1"}, "master_seconds": None}
     seen.take("state", data)
-    assert seen.cells(seen.members["b"])["version"] == (shown, False)
+    assert seen.cells(seen.members["b"])["version"] == ("0.16.0", False)
 
 
 def test_removed_member_disappears_from_view(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,21 +156,23 @@ def view_with(**findings):
     return view
 
 
-def test_causes_come_first_also_among_findings_of_earlier_versions():
+def test_causes_come_first():
     view = view_with(
-        a=[{"level": "warning", "text": "old warning"}, {"level": "error", "text": "old error"}],
+        a=[{"level": "warning", "text": "other", "rank": Rank.OTHER}],
         b=[{"level": "error", "text": "effect", "rank": Rank.CONSEQUENCE}],
         c=[{"level": "warning", "text": "cause", "rank": Rank.CAUSE}],
     )
     texts = [each["text"] for each in view.findings]
-    assert texts == ["cause", "old error", "effect", "old warning"]
+    assert texts == ["cause", "effect", "other"]
 
 
 @pytest.mark.parametrize("width", [20, 40, 44, 45, 60, 80, 200])
 def test_finding_is_complete_at_any_width(width):
     command = "`clusterconsensus member add b [::1]:701`"
     text = f"b is not in the cluster\x1b\0. Start it on an empty directory and run {command}"
-    shown = headline(view_with(a=[{"level": "error", "text": text}]), width).plain
+    shown = headline(
+        view_with(a=[{"level": "error", "text": text, "rank": Rank.CAUSE}]), width
+    ).plain
     assert max(map(len, shown.splitlines())) <= width
     assert printable(text).replace(" ", "") in "".join(shown.split())
     assert (command in shown) == (width >= len(command) + 4)
@@ -188,7 +194,7 @@ def test_silent_listener_is_reported_with_reason_and_next_step():
     ],
 )
 def test_silent_listener_is_in_text_and_json_unless_the_master_reports_it(other, is_shown):
-    view = view_with(a=[{"level": "warning", "text": other}], b=[])
+    view = view_with(a=[{"level": "warning", "text": other, "rank": Rank.OTHER}], b=[])
     view.take("silent", {"cluster": "shop", "member": "b", "reason": "refused"})
     texts = [each["text"] for each in view.as_dict()["findings"]]
     assert [text.partition(" (")[0] for text in texts] == [other] + ["b did not answer"] * is_shown

@@ -71,6 +71,7 @@ def test_new_master_with_lagging_clock_continues_time_from_log() -> None:
     one = One(ahead, promised=Ballot(2, B))
     one.now += 100  # a period without writes
     one.lead()
+    one.local.clocks.record(B, one.local.wall_now, one.now)  # a majority of the clocks lags
     first = submit(one, 1)
     assert first.time > DAY + 50
     one.now += 4
@@ -105,7 +106,7 @@ def test_timestamp_of_truncated_entry_is_discarded() -> None:
         (DAY, {B: DAY}, DAY),
         (0, {B: DAY, C: DAY}, DAY),
         (2 * DAY, {B: DAY}, DAY),
-        (DAY, {B: None}, DAY),  # an earlier version, which sends no clock
+        (DAY, {B: None}, 0),  # a message without a clock
         (DAY, {B: None, C: 0}, 0),
     ],
 )

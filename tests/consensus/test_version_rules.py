@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from clusterconsensus.consensus import events, versions
-from clusterconsensus.consensus.messages import Accepted, Acknowledged, Build, Condition
+from clusterconsensus.consensus.messages import Acknowledged, Build, Condition
 from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, certain, likely
 from clusterconsensus.consensus.types import Ballot
@@ -13,7 +13,7 @@ from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.runtime.versions.repair import vote
 from clusterconsensus.runtime.versions.repair.acknowledged import check_acknowledged
 from clusterconsensus.runtime.versions.repair.summary import NoDigests, Summary, WholeDigests
-from tests.consensus.one import FIRST, A, B, C, One, noop
+from tests.consensus.one import A, B, C, One, noop
 
 PROGRAM = 7
 
@@ -77,13 +77,6 @@ def test_members_hold_back_only_a_version_that_another_has(in_force, supported, 
     local = local_state(supported[0], in_force)
     followers = {B: follower(local, supported[1]), C: follower(local, supported[2])}
     assert versions.holding_back(local, followers) == named
-
-
-@pytest.mark.parametrize(("in_force", "reported"), [(1, 0), (2, 0), (2, 1)])
-def test_earlier_release_ignores_only_a_version_above_1(in_force, reported):
-    message = Accepted(FIRST, 1, 1, 1, 1, build=Build(reported))
-    ignores = versions.ignores_version(local_state(in_force=in_force), message)
-    assert ignores == ((in_force, reported) == (2, 0))
 
 
 @pytest.mark.parametrize(("own", "reported"), [(3, 2), (2, 3)])

@@ -23,8 +23,6 @@ OUTDATED_SECONDS = 2.5
 """A running member sends its status every second."""
 GONE_SECONDS = 20.0
 ASK_MASTER = "Run this on the master's host, or give each member an admin listener"
-UNREPORTED_VERSION = "0.1.0"
-"""The version of every release whose status has none."""
 
 COLUMNS = {
     "member": 0,
@@ -159,7 +157,7 @@ class ClusterView:
     def findings(self) -> list[dict[str, Any]]:
         """The problems that members report, each once, causes first."""
         found = {each["text"]: each for member in self.members.values() for each in member.findings}
-        return sorted(found.values(), key=_rank)
+        return sorted(found.values(), key=lambda finding: finding["rank"])
 
     @property
     def problems(self) -> list[dict[str, Any]]:
@@ -186,7 +184,7 @@ class ClusterView:
         if (master := self.master) is not None:
             has_answered = master["followers"].get(member.id) and (
                 master["followers_seconds"][member.id] <= SILENT_SECONDS
-                and member.id not in master.get("connection_errors", ())
+                and member.id not in master["connection_errors"]
             )
             return ("connected", False) if has_answered else ("unreachable", True)
         for each in self._statuses():
@@ -207,8 +205,8 @@ class ClusterView:
         if known["master"] is None:
             return f"no master for {since}"
         text = f"{known['master']['id']} has led for {since}, with ballot {ballot(known)}"
-        version = known.get("state_version", 1)
-        is_declared = any(each.get("declared_version", 1) > 1 for each in self._statuses())
+        version = known["state_version"]
+        is_declared = any(each["declared_version"] > 1 for each in self._statuses())
         return f"{text}; version {version} of the state is in force" if is_declared else text
 
     @property
@@ -262,7 +260,7 @@ class ClusterView:
             "disk p99": (_seconds(member.row.get("sync_p99")), False),
             "loop lag p99": (_seconds(member.row.get("lag_p99")), False),
             "running for": (duration(status["running_seconds"]), False),
-            "version": (status.get("version", UNREPORTED_VERSION), False),
+            "version": (status["version"], False),
             "address": (status["member"]["address"], False),
         }
 
@@ -309,11 +307,6 @@ def _oldest_moment(archive: dict[str, int] | None) -> str:
 def _hears_master(status: dict[str, Any]) -> bool:
     seconds = status["master_seconds"]
     return bool(status["master"]) and seconds is not None and seconds <= SILENT_SECONDS
-
-
-def _rank(finding: dict[str, Any]) -> int:
-    """Return the rank of a finding. Members of earlier versions report only its level."""
-    return int(finding.get("rank", Rank.SYMPTOM if finding["level"] == "error" else Rank.OTHER))
 
 
 def _number(value: int | None) -> str:

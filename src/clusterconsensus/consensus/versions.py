@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from clusterconsensus.consensus.messages import Accepted, Build, Condition
+from clusterconsensus.consensus.messages import Build, Condition
 from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import Incarnation, member_id_of
@@ -44,14 +44,6 @@ def holding_back(local: ReplicaState, followers: Mapping[Incarnation, Progress])
     if max(supported.values()) <= in_force:
         return {}
     return {member_id_of(name): each for name, each in supported.items() if each <= in_force}
-
-
-def ignores_version(local: ReplicaState, message: Accepted) -> bool:
-    """Return whether a follower runs a release of the library that ignores the version in force.
-
-    The master keeps such a member in quarantine, because it would undo the version as master.
-    """
-    return local.version > 1 and not message.build.version
 
 
 def first_version(local: ReplicaState, followers: Mapping[Incarnation, Progress]) -> int:

@@ -25,8 +25,8 @@ class WallClocks:
         """Each member's wall clock, and the monotonic time of its arrival."""
 
     def record(self, name: Incarnation, wall_seconds: float, now: float) -> None:
-        """Record a member's reading; 0 if its version sends none."""
-        if math.isfinite(wall_seconds):
+        """Record a member's reading, unless it is missing or invalid."""
+        if wall_seconds and math.isfinite(wall_seconds):
             self._readings[name] = wall_seconds, now
 
     def keep(self, names: Container[Incarnation]) -> None:
@@ -34,9 +34,9 @@ class WallClocks:
         self._readings = {name: each for name, each in self._readings.items() if name in names}
 
     def read(self, now: float) -> dict[Incarnation, float]:
-        """Return the wall clock of each member with a recent reading; 0 if it sends none."""
+        """Return the wall clock of each member with a recent reading."""
         return {
-            name: wall_seconds and wall_seconds + (now - at)
+            name: wall_seconds + (now - at)
             for name, (wall_seconds, at) in self._readings.items()
             if now - at <= self._valid_seconds
         }
@@ -47,8 +47,6 @@ class WallClocks:
         """Return the time that a majority of the voters' clocks has reached, and the time that a
         majority has not passed. Both are infinite if too few clocks are known.
 
-        While a voter runs a version that sends no readings, a majority of the known clocks decides.
-
         Arguments:
             voters: The voters.
             now: The monotonic time.
@@ -57,8 +55,8 @@ class WallClocks:
         """
         clocks = self.read(now)
         known = [clocks[voter] for voter in voters if voter in clocks and voter != name]
-        sent = sorted([own_seconds, *filter(None, known)])
-        needed = majority_size(len(sent) if 0 in known else len(voters))
+        sent = sorted([own_seconds, *known])
+        needed = majority_size(len(voters))
         if len(sent) < needed:
             return -math.inf, math.inf
         return sent[-needed], sent[needed - 1]

@@ -36,13 +36,15 @@ class ResultLimiter:
         self._previous_sequence = 0
         """The entry of the previous call. The results are recounted at most once per entry."""
 
-    def limit(self, outcome: bytes, sequence: int, sessions: SessionTable) -> bytes:
-        """Return a successful change's outcome, or an error if the cached results are too large.
+    def drop(self, outcome: bytes, sequence: int, sessions: SessionTable) -> str:
+        """Return the text of an error to cache in place of a success, or "" to keep that.
 
-        The caller must cache what is returned. The error records the outcome's size and CRC, so
-        that this member computes the same rolling checksum as one that kept the outcome.
+        The text records the outcome's size and CRC, so that this member computes the same rolling
+        checksum as one that kept the outcome.
         """
         size = len(outcome)
+        if size <= SMALL_BYTES:
+            return ""
         limit = self._max_bytes()
         # The running total only grows, although acknowledged results leave the cache. So recount it
         # when it gets large, but at most once per log entry.
@@ -53,13 +55,12 @@ class ResultLimiter:
         self._previous_sequence = sequence
         if self._cached_bytes + size <= limit:
             self._cached_bytes += size
-            return outcome
+            return ""
         # The checksum is later fed ``size`` zeros in place of the outcome, and then corrected.
         crc_correction = crc32(outcome) ^ crc32(bytes(size))
-        return outcomes.named_failure(
-            _TOO_LARGE_KIND,
+        return (
             f"the change was applied, but unacknowledged results exceed the limit of {limit} bytes "
-            f"({size} {DROPPED_MARKER.decode()} {crc_correction:08x})",
+            f"({size} {DROPPED_MARKER.decode()} {crc_correction:08x})"
         )
 
 

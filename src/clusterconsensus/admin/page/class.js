@@ -78,7 +78,7 @@ function drawTable(card, layout, statisticsByName) {
 }
 
 /** Update the section, or hide it for other states. It shows the master's view if possible, because
- * only the master runs timers and outboxes. Members of earlier releases report no class. */
+ * only the master runs timers and outboxes. */
 export function drawClass(all, master, localId) {
   const reporting = all.filter(({ status }) => status?.state_class);
   const source = reporting.find((one) => one === master) ?? reporting.find(({ id }) => id === localId);

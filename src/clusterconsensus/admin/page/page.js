@@ -17,6 +17,8 @@ const SAME_SECONDS = 2;
 const COLOURS = 9;
 const BEHIND = 1000;
 const SLOW_SECONDS = 0.1;
+/** Rank.OTHER of monitoring/health.py. */
+const OTHER_RANK = 3;
 
 const charts = new Charts(byId("charts"));
 
@@ -135,14 +137,14 @@ const VERDICTS = { error: "Action required", warning: "Needs attention", good: "
 function problemsOf(all) {
   const reported = all.flatMap(({ findings }) => findings);
   const problems = [...new Map(reported.map((finding) => [finding.text, finding])).values()];
-  const rankOf = ({ rank, level }) => rank ?? (level === "error" ? 1 : 3); // earlier versions
   const lost = problems.map(({ text }) => text.split(" has not answered the master")[0]);
   const step = "Check that it runs, and that its admin address is right (--others)";
   const unexplained = all
     .filter(({ id, silent, findings }) => silent && !findings.length && !lost.includes(id))
     .filter(({ hasListener }) => hasListener || !masterOf(all)) // otherwise the master reports on it
-    .map(({ id, silent }) => ({ level: "warning", text: `${id} did not answer (${silent}). ${step}` }));
-  return [...problems, ...unexplained].sort((a, b) => rankOf(a) - rankOf(b));
+    .map(({ id, silent }) => `${id} did not answer (${silent}). ${step}`)
+    .map((text) => ({ level: "warning", rank: OTHER_RANK, text }));
+  return [...problems, ...unexplained].sort((a, b) => a.rank - b.rank);
 }
 
 function drawHead(all, master, changes) {

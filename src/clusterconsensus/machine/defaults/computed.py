@@ -54,7 +54,8 @@ from clusterconsensus.machine.defaults.sameness import (
 from clusterconsensus.machine.fields import Field, record_fields, types_in
 from clusterconsensus.machine.methods.method import CODEC_ERRORS, Arguments, Method
 from clusterconsensus.machine.methods.spelling import check_spelling
-from clusterconsensus.machine.snapshots.evolution import Adapter, as_array
+from clusterconsensus.machine.snapshots.array_layout import as_array
+from clusterconsensus.machine.snapshots.evolution import Adapter
 from clusterconsensus.machine.snapshots.slots import Record, Slot
 from clusterconsensus.machine.snapshots.writer import WriterSchema
 from clusterconsensus.state import Codec

@@ -133,9 +133,7 @@ class MembershipTracker:
             return self._parts.replica.master.rules_level()
         if local.cluster_level > OLDEST_LEVEL:
             return local.cluster_level
-        # ``cluster_level`` may be too low here. It starts at the oldest level, and a master of an
-        # older version announces that level until all members have reported. So use the level of
-        # the changes that this member has applied.
+        # No master has announced a level yet, so use that of the changes that were applied here.
         return max(OLDEST_LEVEL, local.rules_level)
 
     def level_held_by(self) -> tuple[str, ...]:

@@ -66,12 +66,11 @@ class ClockMonitor:
         now = self._clock()
         own_wall_time = self._parts.environment.wall_seconds()
         replicated_time = local.next_timestamp(now, own_wall_time)
-        # The clock of a member that sends no readings is 0, and is left out.
         clocks = {local.name: own_wall_time, **local.clocks.read(now)}
         return {
             member_id_of(name): round(clock - replicated_time, 3)
             for name, clock in clocks.items()
-            if clock and name in local.log.seats
+            if name in local.log.seats
         }
 
     def check(self) -> None:

@@ -20,7 +20,6 @@ from clusterconsensus.consensus.messages import (
     Identify,
     Identity,
     JoinAsk,
-    MachineInterface,
     MembershipReply,
     Message,
     OpenClientSession,
@@ -226,7 +225,7 @@ def _describe_care(message: Message) -> str:
             return f"TransferMaster {message.ballot} up to {message.last_seq}"
         case CompareState() | StateMatched():
             return f"{type(message).__name__} {message.ballot} at {message.seq}"
-        case OpenSession() | MachineInterface() | FormAsk() | Identify():
+        case OpenSession() | FormAsk() | Identify():
             return type(message).__name__
         case Identity() | RecoverAsk() | StateReport() | CheckCalls() | CallsChecked():
             return type(message).__name__

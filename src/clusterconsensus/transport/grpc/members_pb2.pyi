@@ -165,7 +165,7 @@ class Header(_message.Message):
     def __init__(self, version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., source_id: _Optional[str] = ..., source_disk: _Optional[str] = ..., source_address: _Optional[str] = ..., to_id: _Optional[str] = ..., to_disk: _Optional[str] = ...) -> None: ...
 
 class Message(_message.Message):
-    __slots__ = ("probe", "probe_reply", "prepare", "promise", "promise_pull", "promise_part", "accept", "accepted", "reject", "submit", "submit_reply", "open_session", "session_opened", "read_ask", "read_tell", "add_member", "membership_reply", "identify", "identity", "quarantine", "start_participation", "snapshot_ack", "recover_ask", "recover_tell", "transfer_master", "change_member", "join_ask", "regressed", "open_client_session", "close_session", "form_ask", "form_tell", "machine_interface", "compare_state", "state_report", "state_matched", "check_calls", "calls_checked")
+    __slots__ = ("probe", "probe_reply", "prepare", "promise", "promise_pull", "promise_part", "accept", "accepted", "reject", "submit", "submit_reply", "open_session", "session_opened", "read_ask", "read_tell", "add_member", "membership_reply", "identify", "identity", "quarantine", "start_participation", "snapshot_ack", "recover_ask", "recover_tell", "transfer_master", "change_member", "join_ask", "regressed", "open_client_session", "close_session", "form_ask", "form_tell", "compare_state", "state_report", "state_matched", "check_calls", "calls_checked")
     PROBE_FIELD_NUMBER: _ClassVar[int]
     PROBE_REPLY_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
@@ -198,7 +198,6 @@ class Message(_message.Message):
     CLOSE_SESSION_FIELD_NUMBER: _ClassVar[int]
     FORM_ASK_FIELD_NUMBER: _ClassVar[int]
     FORM_TELL_FIELD_NUMBER: _ClassVar[int]
-    MACHINE_INTERFACE_FIELD_NUMBER: _ClassVar[int]
     COMPARE_STATE_FIELD_NUMBER: _ClassVar[int]
     STATE_REPORT_FIELD_NUMBER: _ClassVar[int]
     STATE_MATCHED_FIELD_NUMBER: _ClassVar[int]
@@ -236,13 +235,12 @@ class Message(_message.Message):
     close_session: CloseSession
     form_ask: FormAsk
     form_tell: FormTell
-    machine_interface: MachineInterface
     compare_state: CompareState
     state_report: StateReport
     state_matched: StateMatched
     check_calls: CheckCalls
     calls_checked: CallsChecked
-    def __init__(self, probe: _Optional[_Union[Probe, _Mapping]] = ..., probe_reply: _Optional[_Union[ProbeReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., promise_pull: _Optional[_Union[PromisePull, _Mapping]] = ..., promise_part: _Optional[_Union[PromisePart, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ..., submit: _Optional[_Union[Submit, _Mapping]] = ..., submit_reply: _Optional[_Union[SubmitReply, _Mapping]] = ..., open_session: _Optional[_Union[OpenSession, _Mapping]] = ..., session_opened: _Optional[_Union[SessionOpened, _Mapping]] = ..., read_ask: _Optional[_Union[ReadAsk, _Mapping]] = ..., read_tell: _Optional[_Union[ReadTell, _Mapping]] = ..., add_member: _Optional[_Union[AddMember, _Mapping]] = ..., membership_reply: _Optional[_Union[MembershipReply, _Mapping]] = ..., identify: _Optional[_Union[Identify, _Mapping]] = ..., identity: _Optional[_Union[Identity, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., start_participation: _Optional[_Union[StartParticipation, _Mapping]] = ..., snapshot_ack: _Optional[_Union[SnapshotAck, _Mapping]] = ..., recover_ask: _Optional[_Union[RecoverAsk, _Mapping]] = ..., recover_tell: _Optional[_Union[RecoverTell, _Mapping]] = ..., transfer_master: _Optional[_Union[TransferMaster, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., join_ask: _Optional[_Union[JoinAsk, _Mapping]] = ..., regressed: _Optional[_Union[Regressed, _Mapping]] = ..., open_client_session: _Optional[_Union[OpenClientSession, _Mapping]] = ..., close_session: _Optional[_Union[CloseSession, _Mapping]] = ..., form_ask: _Optional[_Union[FormAsk, _Mapping]] = ..., form_tell: _Optional[_Union[FormTell, _Mapping]] = ..., machine_interface: _Optional[_Union[MachineInterface, _Mapping]] = ..., compare_state: _Optional[_Union[CompareState, _Mapping]] = ..., state_report: _Optional[_Union[StateReport, _Mapping]] = ..., state_matched: _Optional[_Union[StateMatched, _Mapping]] = ..., check_calls: _Optional[_Union[CheckCalls, _Mapping]] = ..., calls_checked: _Optional[_Union[CallsChecked, _Mapping]] = ...) -> None: ...
+    def __init__(self, probe: _Optional[_Union[Probe, _Mapping]] = ..., probe_reply: _Optional[_Union[ProbeReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., promise_pull: _Optional[_Union[PromisePull, _Mapping]] = ..., promise_part: _Optional[_Union[PromisePart, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ..., submit: _Optional[_Union[Submit, _Mapping]] = ..., submit_reply: _Optional[_Union[SubmitReply, _Mapping]] = ..., open_session: _Optional[_Union[OpenSession, _Mapping]] = ..., session_opened: _Optional[_Union[SessionOpened, _Mapping]] = ..., read_ask: _Optional[_Union[ReadAsk, _Mapping]] = ..., read_tell: _Optional[_Union[ReadTell, _Mapping]] = ..., add_member: _Optional[_Union[AddMember, _Mapping]] = ..., membership_reply: _Optional[_Union[MembershipReply, _Mapping]] = ..., identify: _Optional[_Union[Identify, _Mapping]] = ..., identity: _Optional[_Union[Identity, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., start_participation: _Optional[_Union[StartParticipation, _Mapping]] = ..., snapshot_ack: _Optional[_Union[SnapshotAck, _Mapping]] = ..., recover_ask: _Optional[_Union[RecoverAsk, _Mapping]] = ..., recover_tell: _Optional[_Union[RecoverTell, _Mapping]] = ..., transfer_master: _Optional[_Union[TransferMaster, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., join_ask: _Optional[_Union[JoinAsk, _Mapping]] = ..., regressed: _Optional[_Union[Regressed, _Mapping]] = ..., open_client_session: _Optional[_Union[OpenClientSession, _Mapping]] = ..., close_session: _Optional[_Union[CloseSession, _Mapping]] = ..., form_ask: _Optional[_Union[FormAsk, _Mapping]] = ..., form_tell: _Optional[_Union[FormTell, _Mapping]] = ..., compare_state: _Optional[_Union[CompareState, _Mapping]] = ..., state_report: _Optional[_Union[StateReport, _Mapping]] = ..., state_matched: _Optional[_Union[StateMatched, _Mapping]] = ..., check_calls: _Optional[_Union[CheckCalls, _Mapping]] = ..., calls_checked: _Optional[_Union[CallsChecked, _Mapping]] = ...) -> None: ...
 
 class Ballot(_message.Message):
     __slots__ = ("instance", "owner")
@@ -743,14 +741,6 @@ class Regressed(_message.Message):
     ballot: Ballot
     position: Position
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
-
-class MachineInterface(_message.Message):
-    __slots__ = ("methods", "is_response")
-    METHODS_FIELD_NUMBER: _ClassVar[int]
-    IS_RESPONSE_FIELD_NUMBER: _ClassVar[int]
-    methods: bytes
-    is_response: bool
-    def __init__(self, methods: _Optional[bytes] = ..., is_response: bool = ...) -> None: ...
 
 class CompareState(_message.Message):
     __slots__ = ("ballot", "number", "seq", "with_digests", "sample")
