@@ -47,7 +47,7 @@ from clusterconsensus.store.model.operations import (
 )
 from clusterconsensus.store.model.validation import check, check_question
 from clusterconsensus.transport.base import Transport
-from clusterconsensus.transport.tcp import TcpTransport
+from clusterconsensus.transport.tcp.transport import default_transport
 from clusterconsensus.transport.tls import Tls
 from clusterconsensus.util.affinity import LoopAffinity
 from clusterconsensus.util.clock import boot_seconds
@@ -419,7 +419,7 @@ class LocalStore(StoreOnParticipant):
                 )
             own_member, _ = listed(member, members)
             check_member(own_member, None)
-            transport = TcpTransport(own_member.address, tls=tls, settings=settings)
+            transport = default_transport(own_member.address, tls=tls, settings=settings)
         state = StoreState()
         participant = Participant(
             cluster=cluster,

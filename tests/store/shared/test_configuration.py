@@ -66,7 +66,7 @@ def parts(monkeypatch):
     parts = Mock()
     [member] = (name for name, found in vars(config_module).items() if found in Store.__mro__)
     monkeypatch.setattr(config_module, member, parts.store)
-    monkeypatch.setattr(config_module, "TcpTransport", parts.transport)
+    monkeypatch.setattr(config_module, "default_transport", parts.transport)
     monkeypatch.setattr(config_module, "check_protection", parts.check_protection)
     monkeypatch.setattr(admin, "Admin", parts.admin)
     return parts
@@ -127,7 +127,8 @@ def test_member_and_transport_get_every_argument(unset, parts):
     expected |= dict.fromkeys(("transport", "event_handler", "environment"))
     if len(unset) < 2:
         parts.transport.assert_called_once_with(
-            given.get("listen", "127.0.0.1:2"),
+            "127.0.0.1:2",
+            listen=given.get("listen"),
             tls=TLS,
             settings=CONFIG.settings,
             plain_text="plain_text" in given,
