@@ -355,3 +355,8 @@ class ConnectionManager(ABC):
         if not peer.done.done():
             self._retiring.add(peer)
             peer.done.add_done_callback(lambda _: self._retiring.discard(peer))
+
+
+def has_tls(transport: object) -> bool:
+    """Return whether a transport is one of this library's, and requires certificates."""
+    return isinstance(transport, ConnectionManager) and transport._tls is not None
