@@ -107,6 +107,38 @@ async def test_an_invalid_value_affects_only_its_key(cluster, caplog):
     assert (await mirror.refresh(), mirror.invalid_keys) == ({"a": 2, "c": 3}, set())
 
 
+@pytest.mark.essential
+@in_virtual_time
+async def test_invalid_value_raises_beyond_the_staleness_limit(cluster):
+    store = cluster.process()
+    for key in "ab":
+        await store.put(f"map/x/{key}", "1")
+    mirror = await store.map("x", int).mirror(max_staleness_seconds=4)
+    await store.put("map/x/a", "text")
+    await asyncio.sleep(2)
+    assert mirror == {"a": 1, "b": 1}
+    await store.put("map/x/a", "other text")  # this does not restart the limit
+    await asyncio.sleep(2.1)
+    for read in (lambda: mirror.get("a"), mirror.copy, mirror.items, mirror.values):
+        with pytest.raises(StaleWatchError, match="failed to decode the value of 'a'"):
+            read()
+    assert (mirror["b"], mirror.get("c"), len(mirror)) == (1, None, 2)
+    await store.put("map/x/a", "3")
+    assert await mirror.refresh() == {"a": 3, "b": 1}
+
+
+@in_virtual_time
+async def test_value_that_is_invalid_at_the_first_load_is_not_reported_as_missing(cluster):
+    store = cluster.process()
+    await store.put("map/x/a", "text")
+    mirror = await store.map("x", int).mirror(max_staleness_seconds=4)
+    for read in (lambda: mirror.get("a", 0), lambda: "a" in mirror, lambda: len(mirror)):
+        with pytest.raises(StaleWatchError):
+            read()
+    await store.delete("map/x/a")
+    assert await mirror.refresh() == {}
+
+
 @in_virtual_time
 async def test_mirror_lifecycle(cluster):
     store = cluster.process()

@@ -275,7 +275,7 @@ async def test_mirror_is_confirmed_only_when_it_reaches_the_verified_revision(cl
     store = lagging(cluster, 1)
     for key in ("m/a", "m/b"):
         await store.put(key, "")
-    replica = MapReplica(store, b"m/", bytes, 1)
+    replica = MapReplica(store, b"m/", bytes, 4)
     await replica.refresh(Deadline(None))
     loaded_at = replica.confirmed_at
     for key in ("m/a", "m/b"):
