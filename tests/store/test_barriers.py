@@ -37,3 +37,48 @@ async def test_leaving_a_double_barrier_times_out(cluster):
         await hold(store.double_barrier("x", 2, "fast", timeout=1), 0)
     await slow
     assert not (await store.range()).kvs
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("late_count", [1, 30])
+@in_virtual_time
+async def test_parties_wait_for_those_that_joined_their_round_late(cluster, late_count):
+    store = cluster.process()
+    early = [await started(hold(store.double_barrier("x", 2, name), 5)) for name in "ab"]
+    await asyncio.sleep(2)
+    barriers = [store.double_barrier("x", 2, f"late-{number}") for number in range(late_count)]
+    late = [asyncio.create_task(hold(barrier, 20)) for barrier in barriers]
+    await asyncio.sleep(19)
+    assert not any(task.done() for task in early + late)
+    await asyncio.wait_for(asyncio.gather(*early, *late), 5)
+    assert not (await store.range()).kvs
+
+
+@in_virtual_time
+async def test_restarted_party_rejoins_its_round(cluster):
+    store = cluster.process()
+    parties = [await started(hold(store.double_barrier("x", 3, name), 10)) for name in "abc"]
+    await asyncio.sleep(1)
+    await stop(parties.pop())
+    await asyncio.sleep(1)
+    await asyncio.wait_for(asyncio.gather(*parties, hold(store.double_barrier("x", 3, "c"), 0)), 15)
+
+
+@in_virtual_time
+async def test_party_that_joins_while_a_round_is_ended_keeps_the_others_waiting(cluster):
+    store = cluster.process()
+    transaction, late = store.transaction, []
+
+    async def after_a_join(compare, success, **options):
+        if isinstance(success[0], Delete) and not late:
+            await cluster.apply(Put(b"group/barrier/x/late"))
+            late.append(await cluster.apply(Put(b"barrier/x/ready")))
+        return await transaction(compare, success, **options)
+
+    store.transaction = after_a_join
+    party = await started(hold(store.double_barrier("x", 1, "a"), 1))
+    await asyncio.sleep(10)
+    assert late
+    assert not party.done()
+    await cluster.apply(Delete(b"group/barrier/x/late"))
+    await party
