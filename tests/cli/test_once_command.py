@@ -1,7 +1,10 @@
 """``once``, as the crontabs of several hosts would start it."""
 
 import contextlib
+import json
 import subprocess
+import time
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -58,3 +61,38 @@ def test_invalid_options_fail_before_connecting(options, message, capsys, monkey
     monkeypatch.delenv("CLUSTERCONSENSUS_ADDRESS", raising=False)
     assert main(["once", *options, "job", "--", "true"]) == 2
     assert message in capsys.readouterr().err
+
+
+@pytest.fixture
+def local_time(monkeypatch):
+    """Put this host five hours behind UTC, and return its time."""
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", "EST5")
+        time.tzset()
+        yield datetime.now(UTC) - timedelta(hours=5)
+    time.tzset()
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+def test_skipping_a_run_that_is_due_in_the_local_zone_fails(tmp_path, local_time, capsys):
+    rule = f"* {local_time.hour},{(local_time.hour + 1) % 24} * * *"
+    with served(tmp_path) as (store, address):
+        assert main(once(address, "exit 7", "--cron", rule)) == 7
+        record = json.loads(store.get(".schedules/job"))
+        store.put(".schedules/job", json.dumps(record | {"started": record["started"] - 120}))
+        assert main(once(address, "exit 7", "--cron", rule)) == 2
+        assert "--timezone" in capsys.readouterr().err
+        assert main(once(address, "exit 7", "--cron", rule, "--timezone", "UTC")) == 0
+        assert main(once(address, "exit 7", "--cron", f"CRON_TZ=UTC {rule}")) == 0
+        assert main(once(address, "exit 7", "--cron", f"0 {(local_time.hour + 4) % 24} 1 1 *")) == 0
+
+
+@pytest.mark.slow
+def test_daily_job_outside_utc_runs_once_and_is_quiet(tmp_path, local_time, capsys):
+    with served(tmp_path) as (_, address):
+        arguments = once(
+            address, "exit 7", "--cron", f"{local_time.minute} {local_time.hour} * * *"
+        )
+        assert [main(arguments), main(arguments)] == [7, 0]
+    assert not capsys.readouterr().err

@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import sys
+import time
 
 from clusterconsensus.cli.commands.lock import TIMED_OUT, check_grace, report
 from clusterconsensus.cli.connection import run_with_store
@@ -17,8 +18,14 @@ from clusterconsensus.command_line.exit_status import INVALID_OPTIONS
 from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.model.errors import InvalidOperationError, LeaseLostError
+from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
+from clusterconsensus.store.recipes.cron_syntax import split_zone
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard
+from clusterconsensus.store.recipes.tick_claimer import EARLY_SECONDS
 from clusterconsensus.store.recipes.timetable import timetable
+
+MAX_START_DELAY_SECONDS = 300.0
+"""A call up to this long after a tick may have been started for that tick."""
 
 
 def run(options: argparse.Namespace) -> int:
@@ -40,7 +47,26 @@ def run(options: argparse.Namespace) -> int:
     return run_with_store(options, StoreClient, lambda store: _claim_and_run(store, options))
 
 
+async def _misses_local_tick(store: StoreClient, options: argparse.Namespace, now: float) -> bool:
+    """Return whether a rule without a zone was due only in this host's zone, and no host ran it.
+
+    A crontab fires in the host's zone, so its rule has other ticks than the same text in UTC.
+    """
+    offset = time.localtime(now).tm_gmtoff
+    if not (offset and options.cron) or options.timezone or split_zone(options.cron)[1]:
+        return False
+    rule = timetable(None, options.cron, None)
+    tolerance = rule.shortest_period() / 10  # for the differences between the hosts' clocks
+    since, until = now - MAX_START_DELAY_SECONDS, now + min(tolerance, EARLY_SECONDS)
+    shifted_tick = rule.latest(since + offset, until + offset)
+    if shifted_tick is None or (tick := shifted_tick - offset) == rule.latest(since, until):
+        return False
+    record = await store.entry(SCHEDULES + os.fsencode(options.schedule))
+    return record is None or parse_record(record).started < tick - tolerance
+
+
 async def _claim_and_run(store: StoreClient, options: argparse.Namespace) -> int:
+    called_at = time.time()
     claimer = store.schedule(
         os.fsencode(options.schedule),
         every=options.every,
@@ -61,6 +87,13 @@ async def _claim_and_run(store: StoreClient, options: argparse.Namespace) -> int
     finally:
         loop.remove_signal_handler(signal.SIGTERM)
     if tick is None:
+        if await _misses_local_tick(store, options, called_at):
+            report(
+                "the command was not run, because --cron is read in UTC, and is due only in this "
+                "host's time zone: add the crontab's zone, such as --timezone Europe/Berlin, or "
+                "--timezone UTC"
+            )
+            return INVALID_OPTIONS
         if sys.stderr.isatty():  # cron would mail any output
             report(f"skipped: the current period of {claimer.label} is already claimed")
         return int(options.skipped_status)
