@@ -264,7 +264,7 @@ def test_command_prints_the_right_value_but_exits_with_3_if_call_would_change_it
     done = run(*words, "prices")
     assert (done.status, json.loads(done.output)) == (3, {"17": {"cents": 1990}})
     assert "from Python, because 'call' would change prices[17].cents" in done.errors
-    assert [run(*words, part).status for part in ("prices[17].cents", "")] == [0, 0]
+    assert [run(*words, "prices[17].cents").status, run(*words[:-1]).status] == [0, 0]
 
 
 @dataclass

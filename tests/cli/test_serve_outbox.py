@@ -26,7 +26,6 @@ FUNCTIONS = [pay]
     ("state", "handlers", "message"),
     [
         (None, f"{__name__}:HANDLERS", "--outbox-handlers applies only to a class: set --state"),
-        (SHOP, "", "--outbox-handlers: '' does not name a list"),
         (SHOP, "payments", "write package.module:list"),
         (SHOP, "absent_module:handlers", "module 'absent_module' for"),
         (SHOP, f"{__name__}:HANDLER", "must be a list of OutboxHandler"),

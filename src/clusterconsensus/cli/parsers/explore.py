@@ -54,10 +54,14 @@ def add_to(commands: Commands) -> None:
         help="stop after visiting N states (default 200000)",
     )
     parser.add_argument(
-        "--mutant", metavar="NAME", help="enable this deliberate bug, to test the checks"
+        "--mutant",
+        type=values.text,
+        metavar="NAME",
+        help="enable this deliberate bug, to test the checks",
     )
     parser.add_argument(
         "--story",
+        type=values.text,
         metavar="FILE",
         help="write the counterexample to a file that simulate --story can replay",
     )

@@ -28,7 +28,8 @@ def add_to(commands: Commands) -> None:
     ):
         parser = add_command(actions, action, summary, epilog=STATUSES)
         add_connection(parser)
-        parser.add_argument("named", metavar="KEY", help=key)  # "key" is the TLS key
+        nargs = "?" if action == "delete" else None
+        parser.add_argument("named", nargs=nargs, metavar="KEY", help=key)  # "key" is the TLS key
         if action == "put":
             parser.add_argument(
                 "value", metavar="VALUE", help="new value; '-' reads it from standard input"
@@ -36,6 +37,10 @@ def add_to(commands: Commands) -> None:
         else:
             parser.add_argument(
                 "--prefix", action="store_true", help="select all keys that begin with KEY"
+            )
+        if action == "delete":
+            parser.add_argument(
+                "--all", action="store_true", help="delete every key, also those of the recipes"
             )
         if action in ("get", "watch"):
             add_json(parser, "print one JSON object per line, with values in base64")

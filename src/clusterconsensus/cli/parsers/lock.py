@@ -27,7 +27,7 @@ def add_to(commands: Commands) -> None:
     )
     lock.usage = "%(prog)s [OPTIONS] NAME -- COMMAND [ARGUMENT ...]"
     add_connection(lock)
-    lock.add_argument("lock", metavar="NAME", help="name of the lock")
+    lock.add_argument("lock", type=values.text, metavar="NAME", help="name of the lock")
     _add_supervision(lock, "the lock")
     _add_once(commands)
 
@@ -46,7 +46,7 @@ def _add_once(commands: Commands) -> None:
     )
     once.usage = "%(prog)s [OPTIONS] (--every DURATION | --cron EXPRESSION) NAME -- COMMAND ..."
     add_connection(once)
-    once.add_argument("schedule", metavar="NAME", help="name of the schedule")
+    once.add_argument("schedule", type=values.text, metavar="NAME", help="name of the schedule")
     rule = once.add_mutually_exclusive_group(required=True)
     rule.add_argument(
         "--every",

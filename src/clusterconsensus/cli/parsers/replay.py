@@ -28,6 +28,7 @@ def add_to(commands: Commands) -> None:
     parser.add_argument(
         "--state",
         required=True,
+        type=values.text,
         metavar="MODULE:CLASS",
         help="class of the state, or a function that creates it",
     )
@@ -47,6 +48,7 @@ def add_to(commands: Commands) -> None:
     )
     parser.add_argument(
         "--previous-state",
+        type=values.text,
         metavar="MODULE:CLASS",
         help="name of the state in the previous code (default: --state)",
     )

@@ -73,12 +73,14 @@ def add_to(commands: Commands) -> None:
     )
     what.add_argument(
         "--workload",
+        type=values.text,
         metavar="NAME",
         help="workload, such as map, bank, lock, or store for all recipes; with --state, "
         "the function that generates changes, as package.module:function",
     )
     what.add_argument(
         "--state",
+        type=values.text,
         metavar="NAME",
         help="your own state machine to check and simulate, as package.module:Factory",
     )
@@ -101,10 +103,14 @@ def add_to(commands: Commands) -> None:
         help="with --seed: stop injecting faults after this much simulated time",
     )
     what.add_argument(
-        "--mutant", metavar="NAME", help="enable this deliberate bug, to test the checks"
+        "--mutant",
+        type=values.text,
+        metavar="NAME",
+        help="enable this deliberate bug, to test the checks",
     )
     what.add_argument(
         "--story",
+        type=values.text,
         metavar="FILE",
         help="run a scripted scenario (a file or a built-in name) instead of seeds",
     )
@@ -124,6 +130,7 @@ def add_to(commands: Commands) -> None:
     )
     how.add_argument(
         "--report",
+        type=values.text,
         metavar="FILE",
         help="write an HTML timeline of the failure, or of the run of --seed",
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 from typing import Any
 
 from clusterconsensus.cli.parsers.common import Commands, add_actions, add_command, add_json
@@ -50,7 +49,7 @@ def add_to(commands: Commands) -> None:
         "Take a lock from its holder. The next waiter acquires it at once, possibly before the "
         "old holder has stopped its work.",
     )
-    parser.add_argument("name", type=os.fsencode, metavar="NAME", help="name of the lock")
+    parser.add_argument("name", type=values.encoded, metavar="NAME", help="name of the lock")
     parser.add_argument(
         "--kind",
         choices=("lock", "rwlock", "semaphore", "election", "schedule"),
@@ -66,7 +65,7 @@ def add_to(commands: Commands) -> None:
 
     parser = add("cancel", "remove one waiting entry from a queue")
     _add_queue(parser)
-    parser.add_argument("id", metavar="ID", help="id of an entry or task")
+    parser.add_argument("id", type=values.text, metavar="ID", help="id of an entry or task")
 
     parser = add(
         "clear",
@@ -78,12 +77,20 @@ def add_to(commands: Commands) -> None:
     parser = add("requeue", "put one or all dead letters of a queue back into it")
     parser.set_defaults(action="requeue")
     _add_queue(parser)
-    parser.add_argument("id", nargs="?", metavar="ID", help="id of an entry or task (default: all)")
+    parser.add_argument(
+        "id",
+        nargs="?",
+        type=values.text,
+        metavar="ID",
+        help="id of an entry or task (default: all)",
+    )
 
     parser = add("discard", "delete one or all dead letters of a queue")
     _add_queue(parser)
     which = parser.add_mutually_exclusive_group(required=True)
-    which.add_argument("id", nargs="?", metavar="ID", help="id of an entry or task")
+    which.add_argument(
+        "id", nargs="?", type=values.text, metavar="ID", help="id of an entry or task"
+    )
     which.add_argument("--all", action="store_true", help="delete all dead letters of the queue")
 
     parser = add(
@@ -92,11 +99,11 @@ def add_to(commands: Commands) -> None:
         "Delete the record of a schedule that no longer runs, so that it is not reported as "
         "overdue. A runner that still has the schedule creates it again, and can miss a tick.",
     )
-    parser.add_argument("name", type=os.fsencode, metavar="NAME", help="name of the schedule")
+    parser.add_argument("name", type=values.encoded, metavar="NAME", help="name of the schedule")
 
 
 def _add_queue(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("queue", type=os.fsencode, metavar="QUEUE", help="name of the queue")
+    parser.add_argument("queue", type=values.encoded, metavar="QUEUE", help="name of the queue")
 
 
 def _add_listing_options(parser: argparse.ArgumentParser, action: str) -> None:
@@ -118,7 +125,7 @@ def _add_listing_options(parser: argparse.ArgumentParser, action: str) -> None:
     elif action not in ("overview", "leases"):
         parser.add_argument(
             "--prefix",
-            type=os.fsencode,
+            type=values.encoded,
             metavar="TEXT",
             help="list only names that begin with TEXT",
         )

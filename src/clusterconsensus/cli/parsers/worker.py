@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from clusterconsensus.cli.parsers.common import Commands, add_command
-from clusterconsensus.command_line import worker_values
+from clusterconsensus.command_line import values, worker_values
 
 
 def add_to(commands: Commands) -> None:
@@ -21,6 +21,7 @@ def add_to(commands: Commands) -> None:
     )
     worker.add_argument(
         "module",
+        type=values.text,
         metavar="MODULE[:NAME]",
         help="module that has the Jobs object, such as shop.jobs; NAME selects one of several, "
         "or calls a factory, such as create_app()",
