@@ -233,3 +233,20 @@ def test_item_that_another_result_has_removed_causes_no_warning(caplog):
 
     simulate(scenario, pay_slowly)
     assert not records(caplog, logging.WARNING)
+
+
+@pytest.mark.essential
+def test_consecutive_failures_count_from_the_first_attempt_until_a_result():
+    async def fail(key, item):
+        raise OSError
+
+    async def scenario(members):
+        await members["a"].call(Shop.order, "x")
+        await asyncio.sleep(0.15)
+        assert members.statistics().consecutive_failures == 1
+        members.function = pay
+        await asyncio.sleep(0.5)
+        found = members.statistics()
+        assert (found.failures, found.consecutive_failures) == (1, 0)
+
+    simulate(scenario, fail)

@@ -14,9 +14,12 @@ function timerState({ consecutive_failures: failures, problem }) {
   return make("span", `has failed: ${problem}`);
 }
 
-function outboxState({ has_handler: hasHandler, oldest_seconds: seconds, problem }) {
+function outboxState({ has_handler: hasHandler, oldest_seconds: seconds, problem, ...counts }) {
   if (!hasHandler) return make("span", "no handler", "bad");
-  return seconds > STUCK_OUTBOX_SECONDS ? make("span", `stuck: ${problem}`, "bad") : make("span", "ok");
+  if (seconds > STUCK_OUTBOX_SECONDS) return make("span", `stuck: ${problem}`, "bad");
+  if (!counts.pending) return make("span", "ok");
+  if (counts.consecutive_failures) return make("span", problem ? `failing: ${problem}` : "failing", "bad");
+  return make("span", counts.performed ? "ok" : "no result yet"); // as after a failover
 }
 
 /** The table for each field of a status: the heading of the names, and the further columns. Each

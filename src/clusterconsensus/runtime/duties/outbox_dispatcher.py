@@ -191,6 +191,7 @@ class Dispatcher:
         self._has_grace_ended = False
         self._performed = 0
         self._failures = 0
+        self._consecutive_failures = 0
         self._warned_at: dict[str, float] = {}
         result_listeners[id(machine), outbox.attribute] = self._on_result
         driver.reads.progress_listeners.append(self._on_progress)
@@ -230,6 +231,7 @@ class Dispatcher:
             method=self._outbox.method,
             performed=self._performed,
             failures=self._failures,
+            consecutive_failures=self._consecutive_failures,
             oldest_seconds=seconds,
             oldest=oldest.name if oldest else "",
             problem=oldest.problem_at(self._driver.clock()) if oldest else "",
@@ -490,6 +492,7 @@ class Dispatcher:
         else:
             if progress.has_method_run:  # otherwise an earlier call has changed or removed the item
                 self._performed += 1
+                self._consecutive_failures = 0
 
     # -- reports
 
@@ -504,6 +507,7 @@ class Dispatcher:
         self, progress: _Progress, failure: _AttemptError, cause: BaseException | None
     ) -> None:
         self._failures += 1
+        self._consecutive_failures += 1
         progress.problem = failure.problem
         # Warnings are limited for the whole outbox, so those of other items could hide this one's.
         retry_at = self._driver.clock() + progress.next_pause_seconds
