@@ -119,7 +119,8 @@ def deliver(app, result, token, held=True, tries=1, is_last_try=False):
 
     records = backend(app)._records()
     entry_id = drive(records.entry_id("default", result.id))
-    entry = Entry(entry_id.encode(), result, tries, token, SimpleNamespace(alive=held), is_last_try)
+    lease = SimpleNamespace(alive=held, may_go_on=lambda: held)
+    entry = Entry(entry_id.encode(), result, tries, token, lease, is_last_try)
     Execution(backend(app), records).run(result, entry)
 
 

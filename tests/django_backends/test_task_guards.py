@@ -311,9 +311,9 @@ def test_async_task_is_cancelled_when_its_entry_is_lost(app, time_limit):
 def test_async_task_is_cancelled_at_its_limit_although_its_entry_is_held(app, signalled):
     with configured(TIME_LIMIT=0.01):
         result = app.wait_for_ever.enqueue()
-        with pytest.raises(TimeoutError, match="TIME_LIMIT"):
-            deliver(app, result, token=1)
-    assert (refreshed(result).status, len(result.errors)) == ("FAILED", 1)
+        deliver(app, result, token=1)
+    assert refreshed(result).status == "FAILED"
+    assert [each.exception_class for each in result.errors] == [TimeoutError]
     assert [status for _, status in signalled] == ["READY", "RUNNING", "FAILED"]
 
 

@@ -13,6 +13,7 @@ from clusterconsensus.jobs import time_limit
 from tests.django_backends import task_app
 from tests.django_backends.task_app import MODULE, backend, configured, refreshed, work
 from tests.jobs.blocking_call import BlockingCall
+from tests.jobs.overtime import set_overtime
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
 
@@ -146,7 +147,8 @@ def test_task_with_a_longer_limit_outlasts_the_common_one(app, monkeypatch, stop
 
 
 @pytest.mark.slow
-def test_task_with_its_own_limit_frees_its_queue(app):
+def test_task_with_its_own_limit_frees_its_queue(app, monkeypatch):
+    set_overtime(monkeypatch)
     app.hook, woken = lambda context: woken.wait(PATIENCE), threading.Event()
     with configured(PER_TASK={HOOK: {"TIME_LIMIT": 0.05}}), backend(app).jobs(["default"]):
         stuck, later = app.call_hook.enqueue(), app.echo.enqueue()

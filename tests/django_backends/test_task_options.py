@@ -28,6 +28,7 @@ from tests.django_backends.task_app import (
     registered,
     work,
 )
+from tests.jobs.overtime import set_overtime
 from tests.support.patience import BUSY, PATIENCE
 from tests.sync.helpers import until
 
@@ -173,6 +174,7 @@ def test_hung_task_fails_each_attempt_frees_its_queue_and_changes_nothing_later(
 
     if has_old_member:
         monkeypatch.setattr(f"{TASKS}.records.Records.acknowledge", task_app.refuse)
+    set_overtime(monkeypatch)
     app.hook, woken = call_supplier, threading.Event()
     with configured(TIME_LIMIT=0.2 * BUSY, MAX_ATTEMPTS=attempts), backend(app).jobs(["default"]):
         hung, later = app.call_hook.enqueue(), app.echo.enqueue()
@@ -197,12 +199,22 @@ def test_async_task_is_cancelled_at_the_limit_of_each_attempt(app, caplog):
     until(lambda: app.calls == ["waiting", "cancelled"] * 2)
     assert (refreshed(result).status, len(result.errors)) == ("FAILED", 2)
     assert result.errors[1].traceback.endswith("exceeded its TIME_LIMIT of 0.05 s\n")
-    line = f"{result.id} ('{MODULE}.wait_for_ever'): the task exceeded its TIME_LIMIT of 0.05 s"
-    assert caplog.text.count(line) == 2
+    assert f"{result.id} ('{MODULE}.wait_for_ever') will be retried after Timeout" in caplog.text
 
 
 @pytest.mark.slow
-def test_task_that_returns_just_after_its_limit_has_failed_that_attempt(app):
+def test_task_that_returns_in_its_overtime_has_succeeded(app, caplog):
+    app.hook = lambda context: until(lambda: "is overdue" in caplog.text)
+    with configured(TIME_LIMIT=0.05, MAX_ATTEMPTS=2):
+        result = app.call_hook.enqueue()
+        work(app)
+    assert (refreshed(result).status, result.attempts, result.errors) == ("SUCCESSFUL", 1, [])
+
+
+@pytest.mark.slow
+def test_task_that_returns_just_after_its_overtime_has_failed_that_attempt(app, monkeypatch):
+    set_overtime(monkeypatch)
+
     def hook(context):
         until(lambda: refreshed(context.task_result).errors or context.attempt > 1)
         return context.attempt
@@ -215,13 +227,15 @@ def test_task_that_returns_just_after_its_limit_has_failed_that_attempt(app):
 
 
 @pytest.mark.slow
-def test_hang_after_a_slow_start_is_recorded_before_the_entry_is_released(app):
+def test_hang_after_a_slow_start_is_recorded_before_the_entry_is_released(app, monkeypatch):
+    set_overtime(monkeypatch, 2 * BUSY)
+
     def start_slowly(**kwargs):
         woken.wait(1.5 * BUSY)
 
     app.hook, woken = lambda context: woken.wait(PATIENCE), threading.Event()
     app.framework.signals.task_started.connect(start_slowly)
-    with configured(TIME_LIMIT=3 * BUSY, MAX_TRIES=1), backend(app).jobs(["default"]):
+    with configured(TIME_LIMIT=0.5, MAX_TRIES=1), backend(app).jobs(["default"]):
         result = app.call_hook.enqueue()
         until(lambda: refreshed(result).is_finished)
         woken.set()

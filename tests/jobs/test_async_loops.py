@@ -208,7 +208,7 @@ async def test_job_that_ignores_cancellation_holds_neither_its_entry_nor_the_clo
 
     store, may_end = cluster.process(), asyncio.Event()
     loop = await started((await filled(store, ttl=5)).run(stubborn, time_limit=1, grace=3))
-    await asyncio.sleep(10)
+    await asyncio.sleep(40)
     assert await next_try(cluster) == (b"0", 2)
     await asyncio.wait_for(store.aclose(), 8)
     may_end.set()

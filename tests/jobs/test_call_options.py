@@ -206,7 +206,7 @@ async def test_every_combination_of_a_listings_options_selects_its_tasks(cluster
 @pytest.mark.parametrize(("stops", "status"), [(False, "waiting"), (True, "taken")])
 async def test_job_that_ignores_its_limit_keeps_its_entry_only_on_request(cluster, stops, status):
     async def work(value: int):
-        while jobs.store.now() < 15:
+        while jobs.store.now() < 45:
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(1)
 
@@ -214,6 +214,8 @@ async def test_job_that_ignores_its_limit_keeps_its_entry_only_on_request(cluste
     job = jobs.queue("q", ttl=2, backoff=60, time_limit=1, stop_at_limit=stops)(work)
     id = await job.put(1)
     async with jobs:
+        await asyncio.sleep(30)
+        assert await job.queue.status(id) == "taken"
         await asyncio.sleep(14)
         assert await job.queue.status(id) == status
 

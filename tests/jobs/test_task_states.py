@@ -158,21 +158,20 @@ async def test_last_try_has_no_backoff(cluster):
 def test_entry_is_released_only_after_a_limit_that_does_not_stop():
     limits = [Limits(*each, 1, 0, 0) for each in itertools.product((None, 5), (False, True))]
     assert [each.stops for each in limits] == [False, False, False, True]
-    assert [each.release_after() for each in limits] == [None, None, 5 + MARGIN_SECONDS, None]
+    assert [each.overdue_after() for each in limits] == [None, None, 5 + MARGIN_SECONDS, None]
 
 
 @in_virtual_time
 @pytest.mark.parametrize(
-    ("stops", "delay", "seconds"), [(False, 0, 8), (False, 2.5, 6), (False, 9, 4), (True, 9, 8)]
+    ("stops", "delay", "overtime"), [(False, 0, 32), (False, 9, 23), (False, 40, 0), (True, 9, 0)]
 )
-async def test_slow_start_shortens_a_try_by_at_most_half(
-    cluster, monkeypatch, stops, delay, seconds
-):
+async def test_slow_start_shortens_only_the_overtime(cluster, monkeypatch, stops, delay, overtime):
     monkeypatch.setattr(execution, "steady_seconds", lambda: 100 + delay)
     monkeypatch.setattr(execution, "TimeLimit", limit := Mock())
     _, task = app(cluster, time_limit=8, stop_at_limit=stops)
-    task.internals.execution()._call(TaskTry(NEW, 1, None, None, 100), print, is_async=False)
-    assert (limit.call_args.args[0], limit.call_args.kwargs["stops"]) == (seconds, stops)
+    steps, run = task.internals.execution(), TaskTry(NEW, 1, None, None, 100)
+    steps._call(run, print, steps._limit_of(run), is_async=False)
+    assert (limit.call_args.args[0], limit.call_args.kwargs["overtime"]) == (8, overtime)
 
 
 @in_virtual_time
@@ -201,7 +200,7 @@ async def test_async_job_is_reported_only_once_it_hangs(cluster, caplog, kind, s
 @in_virtual_time
 async def test_async_task_that_ignores_a_limit_without_a_stop_loses_its_entry(cluster, caplog):
     async def stubborn():
-        while now() < 15:
+        while now() < 45:
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(1)
 
@@ -209,6 +208,9 @@ async def test_async_task_that_ignores_a_limit_without_a_stop_loses_its_entry(cl
     jobs.task(time_limit=1, stop_at_limit=True)(sleep)
     result = await task.enqueue()
     async with jobs:
+        await asyncio.sleep(30)
+        await result.refresh()
+        assert result.status == "running"
         await asyncio.sleep(14)
         await result.refresh()
         await asyncio.sleep(2)

@@ -16,6 +16,7 @@ from clusterconsensus.jobs.tasks.records import Records
 from clusterconsensus.store import LeaseLostError, PartlyAddedError, WaitTimeoutError
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
+from tests.jobs.overtime import set_overtime
 from tests.support.patience import BUSY, PATIENCE
 from tests.sync.helpers import until
 
@@ -118,7 +119,13 @@ async def test_running_task_reports_progress_and_sees_its_cancellation(app):
     assert (result.status, result.progress, result.error) == ("cancelled", "stopped", None)
 
 
+@pytest.fixture
+def short_overtime(monkeypatch):
+    set_overtime(monkeypatch)
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_overtime")
 @on_each_kind
 async def test_each_try_that_exceeds_its_limit_fails(app):
     async def hang():

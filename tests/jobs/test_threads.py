@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from clusterconsensus import ParticipantClosedError
-from clusterconsensus.jobs import Jobs
+from clusterconsensus.jobs import Jobs, runner
 from clusterconsensus.jobs.functions import for_entries
 from clusterconsensus.store.caller import key_store
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
@@ -18,6 +18,7 @@ from clusterconsensus.sync import StoreClient, job_thread
 from clusterconsensus.sync.job_thread import JobThread
 from clusterconsensus.sync.wrapper import wrapped
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
+from tests.jobs.overtime import set_overtime
 from tests.support.faults import application_errors
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background, served, until
@@ -147,13 +148,15 @@ def test_main_thread_survives_the_exit_of_a_job_but_not_that_of_a_signal_handler
     assert (queue.dead(), next_try(store)) == ([b"0"], (b"1", 1))
 
 
-def test_run_frees_the_entry_of_a_hanging_thread_and_waits_for_it(store, release, caplog):
+def test_run_frees_the_entry_of_a_hanging_thread_and_waits_for_it(store, release, monkeypatch):
+    set_overtime(monkeypatch)
+
     def hanging_job(entry):
         release.wait()
 
     queue = filled(store, 2, max_tries=1)
     loop = Background(lambda: queue.run(hanging_job, time_limit=0.05))
-    until(lambda: "exceeded its time limit" in caplog.text)
+    until(queue.dead)
     assert next_try(store) == (b"1", 1)
     queue.stop()
     release.set()
@@ -161,7 +164,9 @@ def test_run_frees_the_entry_of_a_hanging_thread_and_waits_for_it(store, release
 
 
 def test_runner_replaces_hanging_threads_up_to_a_limit(store, release, monkeypatch, caplog):
-    monkeypatch.setattr(job_thread, "MAX_HANGING", 2)
+    set_overtime(monkeypatch)
+    for module in (job_thread, runner):
+        monkeypatch.setattr(module, "MAX_HANGING", 2)
     jobs = Jobs(store)
 
     @jobs.queue("x", max_tries=1, time_limit=0.05)

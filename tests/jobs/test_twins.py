@@ -16,6 +16,7 @@ from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
 from clusterconsensus.testing import BlockingTemporaryStore
 from clusterconsensus.util.loggers import call_after_logging
+from tests.jobs.overtime import set_overtime
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background, until
 
@@ -146,7 +147,8 @@ def test_job_beyond_its_grace_is_interrupted_and_a_running_thread_keeps_its_leas
         assert wrapped(twin.store).state.leases
 
 
-def test_job_beyond_its_time_limit_fails(twin, caplog):
+def test_job_beyond_its_time_limit_and_overtime_fails(twin, caplog, monkeypatch):
+    set_overtime(monkeypatch)
     twin.start(lambda work: True, time_limit=0.05)
     until(lambda: failures(caplog))
     assert "exceeded its time limit of 0.05 s" in str(failures(caplog)[0].exc_info[1])

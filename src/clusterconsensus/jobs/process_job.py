@@ -1,8 +1,8 @@
 """Tracks the one job of a child of ``worker --processes``, and when that child must be killed.
 
 A job holds its queue entry or schedule tick through a lease; that hold is its *claim*. A *stopping
-limit* is a time limit that interrupts the job (``stop_at_limit``). Any other limit releases the
-claim and cancels an async job; a blocking job runs on, until its process is killed after the grace
+limit* is a time limit that interrupts the job (``stop_at_limit``). Any other limit cancels an
+async job; a blocking job runs on and keeps its claim, until its process is killed after the grace
 period. A loop's ``overdue`` holds the error text once its job has exceeded a stopping limit.
 
 A job that is stopped at its limit may leave threads and subprocesses, so its process is not reused.
@@ -70,19 +70,19 @@ class ProcessJob:
         """Whether the job is within a limit that stops it."""
         self.final_report: JobReport | None = None
         """Set once this process must exit. It describes the job to the one that ends its claim."""
-        self.release_after: float | None = None
+        self.overdue_after: float | None = None
         """The job's time limit if that does not stop it. The grace period follows it."""
         self._report = report
         self._has_descendants = has_descendants
 
-    def begin(self, label: str, release_after: float | None) -> None:
+    def begin(self, label: str, overdue_after: float | None) -> None:
         """Record that a job starts, and admit no further one if it is the last of ``--max-jobs``.
 
         ``label`` names its queue or schedule. The permit stores the time under that name, so that a
-        new process can begin with the one that has waited longest. ``release_after`` is the job's
+        new process can begin with the one that has waited longest. ``overdue_after`` is the job's
         time limit, unless that is a stopping limit.
         """
-        self.release_after = release_after
+        self.overdue_after = overdue_after
         self.jobs_left -= 1
         self.permit.is_closed = self.jobs_left <= 0
         self.permit.note_turn(label)
@@ -91,7 +91,7 @@ class ProcessJob:
         """Tell the parent when to kill this process, after a job or its limit has changed.
 
         A job has a ``deadline`` only during the call that its time limit stops. Under a limit that
-        does not stop it, the process is killed after ``release_after`` and the grace period.
+        does not stop it, the process is killed after ``overdue_after`` and the grace period.
         """
         if self.final_report is not None:  # the process is already exiting
             return
@@ -110,9 +110,9 @@ class ProcessJob:
         elif self.has_stopping_limit:  # it has left its limit in time
             self.ends_at = math.inf
             self.has_stopping_limit = False
-        elif is_new and self.release_after is not None:
-            running_job.reason = limit_reason(self.release_after)
-            self.ends_at = steady_seconds() + self.release_after + running_job.loop.grace
+        elif is_new and self.overdue_after is not None:
+            running_job.reason = limit_reason(self.overdue_after)
+            self.ends_at = steady_seconds() + self.overdue_after + running_job.loop.grace
         self._report()
 
     def on_lease_end(self, lease: Acquisition) -> None:
@@ -156,7 +156,7 @@ class ProcessJob:
 class ProcessExecutor(Executor):
     """Wraps the executor of a loop, and keeps the process from other jobs while its job runs.
 
-    ``release_after`` returns the time limit of an entry or a tick, if that does not stop its job.
+    ``overdue_after`` returns the time limit of an entry or a tick, if that does not stop its job.
     """
 
     def __init__(
@@ -164,12 +164,12 @@ class ProcessExecutor(Executor):
         inner: Executor,
         job: ProcessJob,
         label: str,
-        release_after: Callable[[Any], float | None],
+        overdue_after: Callable[[Any], float | None],
     ) -> None:
         super().__init__(inner.job, time_limit=None)
         self._inner = inner
         self._job = job
-        self._release_after = release_after
+        self._overdue_after = overdue_after
         self._label = label
 
     @property
@@ -191,7 +191,7 @@ class ProcessExecutor(Executor):
         """Run one job. If its time limit has stopped it, make the process exit."""
         process = self._job
         started_at = steady_seconds()
-        process.begin(self._label, self._release_after(argument))
+        process.begin(self._label, self._overdue_after(argument))
         lease.on_stop(lambda: process.on_lease_end(lease))
         has_expired = False
         try:

@@ -51,11 +51,11 @@ class TaskLimits:
         has_limits = self.common.time_limit or self.by_path
         is_supervised = RunningJob.observer is not None  # a parent process can report a crash
         if has_limits or is_supervised:
-            OwnLimits(self.stops, self._release_after, on_timeout).install(jobs)
+            OwnLimits(self.stops, self._overdue_after, on_timeout).install(jobs)
 
-    def _release_after(self, entry: Entry[Ticket]) -> float | None:
-        """Return the seconds after which a running task loses its claim, or None for never."""
-        return self.of(entry.value).release_after()
+    def _overdue_after(self, entry: Entry[Ticket]) -> float | None:
+        """Return the seconds from an entry's delivery to its overtime, if it has one."""
+        return self.of(entry.value).overdue_after()
 
     def check(self) -> list[checks.CheckMessage]:
         """Return warnings about unsafe limits. An unknown task raises ``ImproperlyConfigured``."""
@@ -66,7 +66,7 @@ class TaskLimits:
             can_outlive_limit = limits.time_limit and not limits.stop_at_limit
             if can_outlive_limit and limits.max_attempts > 1:
                 warning = checks.Warning(
-                    f"{name} can be retried while an attempt is still running beyond TIME_LIMIT; "
+                    f"{name} can be retried while an attempt hangs far beyond TIME_LIMIT; "
                     "set STOP_AT_LIMIT to True",
                     hint=_hint_for_stopping(),
                     obj=f"TASKS[{self._alias!r}]",

@@ -11,9 +11,9 @@ gone or is a dead letter; a periodic *sweep* fails those. To *close* a finished 
 its outcome and delete its auxiliary keys (``Records.close``).
 
 A task's time limit covers only its function, so that the writes before and after it are never
-interrupted. Unless the limit stops the task, ``Jobs`` releases the entry ``MARGIN_SECONDS`` after
-the limit. The time until that release counts from the delivery, so a slow start shortens such an
-attempt, by at most half.
+interrupted. Unless the limit stops the task, an *overtime* follows, in which the try can still
+succeed. ``Jobs`` releases the entry at least ``MARGIN_SECONDS`` after the overtime. The time until
+that release counts from the delivery, so a slow start shortens the overtime.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from clusterconsensus.store.model.errors import LeaseLostError, QuotaExceededErr
 from clusterconsensus.store.model.layout import MAY_NOT_HAVE_STARTED, Failure
 from clusterconsensus.store.model.tickets import Ticket
 from clusterconsensus.store.recipes.queue import Entry, charged_tries, count_outage
-from clusterconsensus.store.running.executor import await_job
+from clusterconsensus.store.running.executor import await_job, overtime_after
 from clusterconsensus.store.task_record import Record
 from clusterconsensus.sync.log_relay import call_tracking_logs
 from clusterconsensus.util.clock import steady_seconds
@@ -83,8 +83,8 @@ class Limits(msgspec.Struct):
         """Whether an attempt is ended at a time limit."""
         return self.stop_at_limit and self.time_limit is not None
 
-    def release_after(self) -> float | None:
-        """Return the seconds after which an entry is released although its task still runs."""
+    def overdue_after(self) -> float | None:
+        """Return the seconds from an entry's delivery to its overtime, if it has one."""
         return None if self.stops or self.time_limit is None else self.time_limit + MARGIN_SECONDS
 
 
@@ -103,11 +103,16 @@ class TaskTry(Generic[TaskT]):
 
     @property
     def held(self) -> bool:
-        """Whether the attempt has neither lost its entry nor exceeded its limit."""
+        """Whether a coroutine in a thread may go on: it has its entry, and is within its limit."""
+        return self.entry.held and (self.limit is None or self.limit.may_go_on())
+
+    @property
+    def owns_outcome(self) -> bool:
+        """Whether the attempt has neither lost its entry, nor been failed by its expired limit."""
         return self.entry.held and not (self.limit and self.limit.has_expired)
 
 
-class _RemainingLimit(NamedTuple):
+class _Limit(NamedTuple):
     """The time limit of an attempt whose function is about to start."""
 
     seconds: float
@@ -224,21 +229,24 @@ class Execution(ABC, Generic[TaskT]):
             return
         run.delivered = delivered
         call, is_async = call_tracking_logs(self.begin, run)
+        limit = self._limit_of(run)
         running_job = current_job.get()
         if running_job is not None:
             # Report the backoff that ``begin`` has set, so that it also applies after a crash.
+            if limit is not None:
+                running_job.reason = limit.reason
             running_job.announce()
         has_returned = False
         try:
             if in_loop:
-                value = await self._await(run, call)
+                value = await self._await(call, limit)
             else:
-                value = self._call(run, call, is_async=is_async)
+                value = self._call(run, call, limit, is_async=is_async)
             has_returned = True  # an invalid return value is no reason to repeat the work
             outcome = self.succeeded(run, value)
         except BaseException as error:
             is_cancellation = in_loop and not isinstance(error, Exception)
-            if not run.held or is_cancellation:
+            if not run.owns_outcome or is_cancellation:
                 raise  # the interruption may have caused the error
             try:
                 will_retry = not has_returned and await self._retry(run, error)
@@ -253,35 +261,44 @@ class Execution(ABC, Generic[TaskT]):
         else:
             await self._finish(run, outcome)
 
-    def _remaining_limit(self, run: TaskTry[TaskT]) -> _RemainingLimit | None:
-        """Return the time limit of an attempt from now on, if it has one."""
+    def _limit_of(self, run: TaskTry[TaskT]) -> _Limit | None:
+        """Return the time limit of an attempt, if it has one."""
         limits = self.limits_of(run.record)
         seconds = limits.time_limit
         if seconds is None:
             return None
         reason = f"the task exceeded its {self.limit_name} of {seconds:g} s"
-        # The entry's release is timed from its delivery. After a slow start, shorten the limit so
-        # that it still expires before that release.
-        if not limits.stops:
-            lateness = max(0.0, steady_seconds() - run.delivered - MARGIN_SECONDS / 2)
-            seconds -= min(lateness, seconds / 2)
-        return _RemainingLimit(seconds, reason, limits.stops)
+        return _Limit(seconds, reason, limits.stops)
 
-    def _call(self, run: TaskTry[TaskT], call: Callable[[], object], *, is_async: bool) -> object:
+    def _call(
+        self,
+        run: TaskTry[TaskT],
+        call: Callable[[], object],
+        limit: _Limit | None,
+        *,
+        is_async: bool,
+    ) -> object:
         """Call a task's function in this thread, within its time limit."""
-        limit = self._remaining_limit(run)
         if limit is None:
             return call()
+
+        def log_overdue(error: Exception) -> None:
+            if not is_async:  # a coroutine is cancelled, and then logged as a failure
+                text = "task %s (%r) is overdue, and keeps running: %s"
+                self.logger.error(text, run.record.id, run.record.path, error, exc_info=error)
+
         run.limit = TimeLimit(
             limit.seconds,
             limit.reason,
             stops=limit.stops,
             is_async=is_async,
             on_expiry=partial(self.expire, run),
+            overtime=0.0 if limit.stops else _overtime(limit, run.delivered),
+            on_overdue=log_overdue,
         )
         return run.limit.call(call)
 
-    async def _await(self, run: TaskTry[TaskT], call: Callable[[], Any]) -> object:
+    async def _await(self, call: Callable[[], Any], limit: _Limit | None) -> object:
         """Await a task's function in the store's event loop, within its time limit."""
         value = None
 
@@ -289,7 +306,6 @@ class Execution(ABC, Generic[TaskT]):
             nonlocal value
             value = await call()
 
-        limit = self._remaining_limit(run)
         if limit is None:
             await await_job(job, None)
         else:
@@ -297,7 +313,7 @@ class Execution(ABC, Generic[TaskT]):
         return value
 
     def expire(self, run: TaskTry[TaskT], error: Exception) -> None:
-        """Save the failure of an attempt that has reached its limit. Runs in a helper thread."""
+        """Save the failure of an attempt whose limit has expired. Runs in a helper thread."""
         self.logger.warning("task %s (%r): %s", run.record.id, run.record.path, error)
         try:
             if not drive(self._retry(run, error)):
@@ -678,7 +694,16 @@ class Execution(ABC, Generic[TaskT]):
                     await self.records.close(name, id)
 
 
-async def _await_within(limit: _RemainingLimit, job: Callable[[None], Work[None]]) -> None:
+def _overtime(limit: _Limit, delivered: float) -> float:
+    """Return the overtime of an attempt that starts now. It ends before the entry is released."""
+    seconds = overtime_after(limit.seconds) - (steady_seconds() - delivered)
+    running_job = current_job.get()
+    if running_job is not None and isinstance(RunningJob.observer, ProcessJob):
+        seconds += running_job.loop.grace  # the process is killed before the overtime ends
+    return max(0.0, seconds)
+
+
+async def _await_within(limit: _Limit, job: Callable[[None], Work[None]]) -> None:
     """Run an async job, cancel it at its limit, and report a hang if it ignores that.
 
     A limit that stops the task is also registered with the ``RunningJob``, through which the worker

@@ -160,7 +160,7 @@ class Tasks:
         plan = self._plan
         plan.own_limits = OwnLimits(
             stops=any(each.limits.stops for each in self.by_name.values()),
-            release_after=lambda entry: self.limits_of(entry.value).release_after(),
+            overdue_after=lambda entry: self.limits_of(entry.value).overdue_after(),
             on_timeout=lambda claim, error: self.execution().fail_blocked(claim, error),
         )
         plan.registrations[f"tasks of queue {queue!r}"] = Registration(
