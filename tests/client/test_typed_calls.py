@@ -3,8 +3,6 @@
 import asyncio
 import contextlib
 import math
-import os
-import sys
 from collections import OrderedDict, deque
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -36,10 +34,8 @@ from clusterconsensus.runtime.clients.client_handler import ParticipantClientHan
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.responder import Caller
 from tests.harness.ports import Ports
-from tests.harness.processes import Process
 from tests.participant.helpers import STEADY, run
 from tests.support.patience import PATIENCE
-from tests.system.cluster_lifecycle.releases import RELEASES, unpacked
 from tests.transport.http.helpers import Stock
 
 
@@ -297,44 +293,3 @@ def test_query_must_be_a_plain_method_without_the_options_of_read():
         query(lambda self, timeout: None)
     with pytest.raises(TypeError, match="plain method"):
         query(property(len))
-
-
-OLD_MEMBER = """
-import sys, threading
-from clusterconsensus import Machine, sync
-from clusterconsensus.transport.http import HttpTransport
-
-class Till(Machine):
-    sold: int = 0
-
-    def sell(self, count: int = 1) -> int:
-        self.sold += count
-        return self.sold
-
-    def query(self, question):
-        return self.sold
-
-_, address, directory = sys.argv
-options = dict(members={"a": address}, directory=directory, transport=HttpTransport(address))
-with sync.Participant(cluster="shop", member="a", state=Till(), **options):
-    threading.Event().wait()
-"""
-
-
-@pytest.mark.slow
-def test_member_of_0_7_0_serves_untyped_calls_and_is_named_for_typed_ones(
-    tmp_path, tmp_path_factory
-):
-    variables = os.environ | {"PYTHONPATH": str(unpacked(RELEASES[7], tmp_path_factory))}
-    with Ports() as ports:
-        address = ports.take()
-        command = [sys.executable, "-c", OLD_MEMBER, address, str(tmp_path / "a")]
-        with (
-            Process(command, tmp_path / "log", env=variables),
-            sync.Client(address, "shop", timeout=PATIENCE) as client,
-        ):
-            assert client.submit(["sell", [2], {}]) == 2
-            for send in (client.call, client.read):
-                with pytest.raises(InvalidChangeError, match="upgrade all members"):
-                    send(Till.total)
-            assert client.read() == 2

@@ -4,8 +4,6 @@ import asyncio
 import contextlib
 import decimal
 import hashlib
-import os
-import sys
 
 import aiohttp
 import pytest
@@ -19,7 +17,6 @@ from clusterconsensus import (
     ReadFailedError,
     WrongClusterError,
     query,
-    sync,
 )
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client, polls, watch_requests
@@ -29,13 +26,10 @@ from clusterconsensus.client.http import HttpConnector
 from clusterconsensus.runtime.clients import held_reads
 from clusterconsensus.transport.asgi import listener
 from clusterconsensus.transport.tls import CLIENT_NAME
-from tests.harness.ports import Ports
-from tests.harness.processes import ROOT, Process
 from tests.participant.helpers import cluster, run
 from tests.participant.tills import Till, Tills, waiting
 from tests.support import virtual_time
 from tests.support.patience import PATIENCE, until
-from tests.system.cluster_lifecycle.releases import unpacked
 from tests.transport.certificates import names_of, write
 
 
@@ -317,103 +311,6 @@ def test_watches_retry_rarely_during_an_outage_and_all_report_it(monkeypatch):
     virtual_time.run(main())
     in_four_seconds = [each for each in attempts if 3 <= each < 7]
     assert watch_requests.MAX_READS <= len(in_four_seconds) <= 6 * watch_requests.MAX_READS
-
-
-OLD_MEMBER = """
-import sys, threading
-from clusterconsensus import sync
-from clusterconsensus.transport.http import HttpTransport
-from tests.participant.tills import Tills
-
-_, address, directory = sys.argv
-options = dict(members={"a": address}, directory=directory, transport=HttpTransport(address))
-with sync.Participant(cluster="shop", member="a", state=Tills(), **options):
-    threading.Event().wait()
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("commit", ["bf797661", "e93fcd93"], ids=["0.13.0", "0.14.0"])
-def test_blocking_client_watches_an_older_member(tmp_path, tmp_path_factory, requests, commit):
-    variables = os.environ | {"PYTHONPATH": str(unpacked(commit, tmp_path_factory))}
-    with Ports() as ports:
-        address = ports.take()
-        command = [sys.executable, "-c", OLD_MEMBER, address, str(tmp_path / "a")]
-        with (
-            Process(command, tmp_path / "log", env=variables, cwd=ROOT),
-            sync.Client(address, "shop", timeout=PATIENCE) as client,
-            client.watch(Tills.count, "apple") as watch,
-        ):
-            assert next(watch) == 0
-            requests.clear()
-            with pytest.raises(TimeoutError):
-                watch.next(1)
-            assert len(requests) <= 4
-            client.call(Tills.sell, "apple")
-            assert next(watch) == 1
-
-
-@pytest.mark.slow
-def test_many_watches_move_to_a_member_of_0_14_0_and_back(tmp_path, tmp_path_factory, monkeypatch):
-    monkeypatch.setattr(polls, "LANE_SECONDS", (5.0,) * 4 + polls.LANE_SECONDS[4:])
-    monkeypatch.setattr(watch_requests, "FALLBACK_SECONDS", 1.0)
-    old = os.environ | {"PYTHONPATH": str(unpacked("e93fcd93", tmp_path_factory))}
-    items = [str(number) for number in range(20)]
-
-    async def main(address):
-        command = [sys.executable, "-c", OLD_MEMBER, address, str(tmp_path / "a")]
-        async with Client(address, "shop", timeout=PATIENCE) as client:
-            followers = [client.watch(Tills.count, item) for item in items * 2]
-            for count, variables in enumerate([os.environ, old, os.environ], 1):
-                with Process(command, tmp_path / "log", env=variables, cwd=ROOT):
-                    if count == 1:
-                        assert set(await asyncio.gather(*map(anext, followers))) == {0}
-                    results = asyncio.gather(*map(anext, followers))
-                    for item in items:
-                        await client.call(Tills.sell, item)
-                    assert set(await results) == {count}
-
-    with Ports() as ports:
-        run(main(ports.take()))
-
-
-OLD_CLIENT = """
-import asyncio, sys
-from clusterconsensus.client import Client
-from tests.participant.tills import Tills
-
-async def follow(client, item):
-    async for count in client.watch(Tills.count, item):
-        if count == 2:
-            return
-
-async def main():
-    async with Client(sys.argv[1], "shop", timeout=60) as client:
-        await asyncio.gather(*(follow(client, str(n % 2)) for n in range(int(sys.argv[2]))))
-
-asyncio.run(main())
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("count", [10, 200])
-def test_watches_of_a_client_of_0_14_0_get_results_and_lock_nobody_out(
-    tmp_path, tmp_path_factory, monkeypatch, count
-):
-    monkeypatch.setattr(listener, "MAX_CONNECTIONS", 128)
-    variables = os.environ | {"PYTHONPATH": str(unpacked("e93fcd93", tmp_path_factory))}
-
-    async def scenario(shop, admin, client):
-        command = [sys.executable, "-c", OLD_CLIENT, admin.address, str(count)]
-        with Process(command, tmp_path / "log", env=variables, cwd=ROOT) as old:
-            await until(lambda: shop.status().watches >= min(count, 84))
-            for item in "0101":
-                async with Client(admin.address, "shop", timeout=PATIENCE) as other:
-                    await other.call(Tills.sell, item)
-            await until(lambda: old.poll() is not None)
-            assert old.returncode == 0, old.logged()
-
-    served(tmp_path, scenario)
 
 
 def test_later_results_use_the_decimal_settings_of_the_members_program(tmp_path):

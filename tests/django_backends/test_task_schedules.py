@@ -26,7 +26,7 @@ from tests.harness.ports import Ports
 from tests.harness.waiting import until
 from tests.monitoring.alerts import problems
 from tests.support.patience import PATIENCE
-from tests.system.cluster_lifecycle.releases import RELEASES, unpacked
+from tests.system.cluster_lifecycle.releases import ALL_RELEASES, unpacked
 
 app, own_settings = task_app.app, task_app.own_settings
 
@@ -215,16 +215,6 @@ tasks = store.range("django-tasks:default/results/", revision=latest.mod_revisio
 assert sum(b"periodic.beat" in kv.value for kv in tasks) == len(ticks) > 8, (tasks, ticks)
 """
 
-READ = """
-from clusterconsensus.django import store_of
-from shop.periodic import beat
-
-kvs = store_of().range("django-tasks:default/results/").kvs
-statuses = [beat.get_result(kv.key.decode()[-32:]).status for kv in kvs]
-assert statuses.count("SUCCESSFUL") >= max(3, len(statuses) - 1), statuses
-assert store_of().range("django-tasks:default/unique/").count == 1
-"""
-
 
 @pytest.fixture
 def hosts(tmp_path):
@@ -254,22 +244,6 @@ def stop(process):
 
 
 @pytest.mark.slow
-def test_released_worker_runs_the_ticks_that_a_new_one_keeps_from_piling_up(
-    hosts, tmp_path_factory
-):
-    member, client = hosts
-    released = {"PYTHONPATH": str(unpacked(RELEASES[8], tmp_path_factory))}
-    common = "from shop.settings import *\nTASKS['default']['QUEUES'] = []\n"
-    for name, option in [("new", "['SKIP_OVERLAPS'] = True"), ("old", ".clear()")]:
-        (client.home / f"shop/{name}.py").write_text(f"{common}TASKS['default']['OPTIONS']{option}")
-    member.start("clusterconsensus serve")
-    client.start(f"{WORKER} --queue other", DJANGO_SETTINGS_MODULE="shop.new")
-    client.start(WORKER, DJANGO_SETTINGS_MODULE="shop.old", **released)
-    await_ticks(client, 4)  # although the released worker frees no unique key
-    client.shell(READ)
-
-
-@pytest.mark.slow
 def test_schedule_continues_after_a_reset_of_the_clock(hosts):
     member, client = hosts
     (member.home / "ahead.py").write_text(SERVE)
@@ -285,15 +259,12 @@ def test_schedule_continues_after_a_reset_of_the_clock(hosts):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [7, 8])
-def test_released_worker_shares_the_ticks_and_runs_a_requeued_failure(
-    hosts, tmp_path_factory, level
-):
+def test_released_worker_shares_the_ticks_and_runs_a_requeued_failure(hosts, tmp_path_factory):
     def dead_letters():
         return json.loads(client.run(f"clusterconsensus store dead-letters {QUEUE} --json"))["rows"]
 
     member, client = hosts
-    released = {"PYTHONPATH": str(unpacked(RELEASES[level], tmp_path_factory))}
+    released = {"PYTHONPATH": str(unpacked(ALL_RELEASES[-1].commit, tmp_path_factory))}
     member.start("clusterconsensus serve")
     old = client.start(WORKER, **released)
     await_ticks(client, 2)

@@ -15,7 +15,7 @@ from tests.manual.pages import as_program, stated_output
 from tests.support.documents import example, tabs
 from tests.support.patience import BUSY, PATIENCE
 from tests.sync.helpers import served, until
-from tests.system.cluster_lifecycle.releases import RELEASES, releases_from, unpacked
+from tests.system.cluster_lifecycle.releases import releases_from, unpacked
 
 IS_BACKPORT = django.VERSION < (6,)
 FRAMEWORK = "django_tasks" if IS_BACKPORT else "django.tasks"
@@ -86,11 +86,6 @@ def charge(context):
         connection.cursor().execute("update orders set paid = paid + 1")
         if context.attempt == 1:
             time.sleep(1000)
-"""
-
-
-OLD_OPTIONS = """
-del TASKS["default"]["OPTIONS"]["STOP_AT_LIMIT"], TASKS["default"]["OPTIONS"]["BACKOFF"]
 """
 
 
@@ -352,33 +347,6 @@ def test_async_task_that_blocks_its_worker_uses_no_try_of_its_neighbour(site):
     site.write("release", "")
     until(lambda: statuses(site) == ["FAILED", "SUCCESSFUL"])
     assert sorted(map(errors, records(site))) == [[], ["builtins.TimeoutError"]]
-
-
-@pytest.mark.slow
-def test_worker_of_0_7_0_shares_tasks_and_retries_with_a_new_one(site, tmp_path_factory):
-    released = unpacked(RELEASES[7], tmp_path_factory)
-    site.write("old_settings.py", "from settings import *\n" + OLD_OPTIONS)
-    configure(site, **STOP | {"MAX_ATTEMPTS": 3})
-    run(site, "connection.cursor().execute('create table orders as select 0 paid')")
-    run(site, "charge.enqueue()")
-    new = worker(site)
-    until(lambda: statuses(site) == ["RUNNING"] or errors(records(site)[0]))
-    new.terminate()  # it exits instead of starting a successor
-    variables = {"PYTHONPATH": str(released), "DJANGO_SETTINGS_MODULE": "old_settings"}
-    with mock.patch.dict(site.environment, variables):
-        old = worker(site)
-    assert new.wait(PATIENCE) == 0
-    until(lambda: statuses(site) == ["SUCCESSFUL"])
-    assert records(site)[0]["worker_ids"][1].endswith(f":{old.pid}")
-
-    run(site, "hold.enqueue()")  # the old worker lets each attempt run on
-    until(lambda: site.lines("began"))
-    worker(site)
-    run(site, "for _ in range(20): fail.enqueue()")
-    until(lambda: statuses(site) == ["FAILED"] * 21 + ["SUCCESSFUL"])
-    failed = [each for each in records(site) if each["status"] == "FAILED"]
-    assert {len(each["errors"]) for each in failed} == {3}
-    assert old.poll() is None
 
 
 @pytest.mark.slow

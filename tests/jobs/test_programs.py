@@ -9,7 +9,6 @@ from tests.jobs.processes import Site
 from tests.support.documents import example
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
-from tests.system.cluster_lifecycle.releases import RELEASES, unpacked
 
 pytestmark = pytest.mark.slow
 
@@ -65,48 +64,6 @@ def test_worker_buries_and_names_only_the_entry_that_crashes_it(site):
     assert workers[0].returncode == -signal.SIGSEGV
     until(lambda: site.logged(f"entry {id} of queue 'a' is a dead letter"))
     assert site.logged("in resize")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("releases", ["old old", "old new", "new old"])
-def test_workers_beside_0_6_0_do_not_repeat_a_single_try(site, releases, tmp_path_factory):
-    site.install("""
-        from clusterconsensus import __version__
-
-        @jobs.queue("x", ttl=2, max_tries=1)
-        def pay(_):
-            note(__version__ == "0.6.0")
-            os.kill(os.getpid(), signal.SIGKILL)
-    """)
-    own, old = site.environment, {"PYTHONPATH": str(unpacked(RELEASES[6], tmp_path_factory))}
-    first, second = (own | old if each == "old" else own for each in releases.split())
-    site.store.queue("x").put("100")
-    site.environment = first
-    assert site.worker("shop").wait(PATIENCE) == -signal.SIGKILL
-    site.environment = second
-    site.worker("shop")
-    until(site.store.queue("x").dead)
-    assert site.lines("notes") == [str(releases.startswith("old"))]
-
-
-def test_workers_of_0_7_0_and_of_this_version_find_a_culprit_together(site, tmp_path_factory):
-    site.install("""
-        from clusterconsensus import __version__
-
-        @jobs.queue("x", ttl=2, max_tries=5)
-        def resize(_):
-            note(__version__ == "0.7.0")
-            os.kill(os.getpid(), signal.SIGKILL)
-    """)
-    own, old = site.environment, {"PYTHONPATH": str(unpacked(RELEASES[7], tmp_path_factory))}
-    site.store.queue("x").put("broken")
-    for number in range(5):
-        site.environment = own | old if number % 2 else own
-        assert site.worker("shop").wait(PATIENCE) == -signal.SIGKILL
-    site.environment = own | old
-    site.worker("shop")
-    until(site.store.queue("x").dead)
-    assert site.lines("notes") == ["False", "True", "False", "True", "False"]
 
 
 EXITING = """

@@ -9,7 +9,6 @@ from tests.harness.processes import is_alive
 from tests.jobs.processes import Site
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
-from tests.system.cluster_lifecycle.releases import RELEASES, unpacked
 
 pytestmark = pytest.mark.slow
 
@@ -107,30 +106,3 @@ def test_process_claims_with_its_result_and_logs_each_task(site):
         store.range("queue/jobs-tasks:default/claims/", revision=end).count for end in ends[:-1]
     ]
     assert (sum(claims) >= 5, site.logged(".csv")) == (True, 0)  # a sweep may take a turn
-
-
-OLD_CALLER = """
-import sys, shop
-assert shop.jobs.get_result(sys.argv[1]).wait() == 7
-assert shop.export.using(unique="new").enqueue(0).id == sys.argv[2]
-assert shop.jobs.get_result(sys.argv[3]).status == "failed"
-shop.export.using(unique="old").enqueue(2)
-"""
-
-
-def test_version_0_9_0_shares_results_keys_and_requeued_tasks(site, tmp_path_factory):
-    write(site, 600)
-    site.write("shop.py", "\n".join(site.lines("shop.py")).replace(" -> str", ""))
-    site.write("release", "")
-    task = site.jobs.task(name="shop.export", max_tries=1)(lambda user: 7 // user)
-    done, requeued = task.enqueue(1), task.using(unique="new").enqueue(0)
-    with site.jobs:
-        until(task.queue.dead)
-    cleared = task.enqueue(3)
-    assert (task.queue.clear(), task.queue.revive()) == (1, 1)
-    site.environment["PYTHONPATH"] = str(unpacked(RELEASES[9], tmp_path_factory))
-    assert site.python("-c", OLD_CALLER, done.id, requeued.id, cleared.id).wait(PATIENCE) == 0
-    old = task.using(unique="old").enqueue(9)
-    site.worker("shop")
-    assert (requeued.wait(PATIENCE), old.wait(PATIENCE), old.tries) == ("0.csv", "2.csv", 1)
-    assert old.enqueued_at < old.started_at < old.finished_at

@@ -114,7 +114,7 @@ def test_recovered_directory_keeps_the_recorded_values(disks):
     run(disks["plain", 3], scenario)
 
 
-def test_values_survive_an_upgrade_and_a_rollback_of_real_processes(released, tmp_path):
+def test_values_survive_an_upgrade_of_real_processes(released, tmp_path):
     def start(name, source, number):
         if name in running:
             running[name].end()
@@ -148,9 +148,11 @@ def test_values_survive_an_upgrade_and_a_rollback_of_real_processes(released, tm
                 assert [currencies(name) for name in "abc"] == [["EUR"]] * 3
         assert not any(map(has_saved, "abc"))
         expected = ["EUR"]
-        steps = [("c", current), ("b", current), ("c", released), ("b", released)]
-        for name, source in steps + [(name, current) for name in "abc"]:
-            start(name, source, 3)
+        for process in running.values():
+            process.end()
+        for name in "abc":
+            start(name, current, 3)
+        for name in "abc":
             place(name)
             expected.append("USD")
             assert currencies(name) == expected

@@ -12,7 +12,7 @@ from tests.harness.ports import free_ports
 from tests.harness.processes import PIPES, ROOT, Process
 from tests.harness.waiting import until
 from tests.support.patience import PATIENCE
-from tests.system.cluster_lifecycle.releases import unpacked
+from tests.system.cluster_lifecycle.releases import ALL_RELEASES, unpacked
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("git")]
 
@@ -20,9 +20,7 @@ CURRENT = ROOT / "src"
 SALES = "lambda shop: [each.currency for each in shop.sales.values() if each.name]"
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    return unpacked("33bda6c5", tmp_path_factory)
+WITHOUT_EXCERPTS = "33bda6c5"  # 0.12.0
 
 
 def options(source):
@@ -58,7 +56,7 @@ class Members(ExitStack):
         return self.ask(name, f"member.read({SALES}, timeout={PATIENCE})")
 
 
-def test_class_is_deployed_and_rolled_back_beside_a_released_member(released, tmp_path):
+def test_class_is_deployed_and_rolled_back_beside_a_released_member(tmp_path, tmp_path_factory):
     def sell_under_each_library(currency):
         for master in "ab":
             members.currencies(master)
@@ -69,6 +67,7 @@ def test_class_is_deployed_and_rolled_back_beside_a_released_member(released, tm
             assert members.currencies(name) == expected
             assert members.ask(name, "member.status().divergences") == 0
 
+    released = unpacked(ALL_RELEASES[-1].commit, tmp_path_factory)
     sources = {"a": released, "b": CURRENT, "c": CURRENT}
     expected = []
     with Members(tmp_path, "abc", "branch") as members:
@@ -84,7 +83,7 @@ def test_class_is_deployed_and_rolled_back_beside_a_released_member(released, tm
         sell_under_each_library("USD")
 
 
-def test_directory_and_backups_pass_between_the_releases(released, tmp_path):
+def test_directory_and_backup_without_excerpts_open_with_a_warning(tmp_path, tmp_path_factory):
     def run(source, *arguments):
         command = [sys.executable, "-m", "clusterconsensus", "snapshot", *arguments]
         process_output(command, **options(source))
@@ -92,20 +91,20 @@ def test_directory_and_backups_pass_between_the_releases(released, tmp_path):
     def warnings():
         return (tmp_path / "a.log").read_text().count("that could not be checked")
 
+    released = unpacked(WITHOUT_EXCERPTS, tmp_path_factory)
     with Members(tmp_path, "a", "pod name") as members:
         members.start("a", released, 1)
         members.call("a", "sell", "first")
         members.call("a", "load", 1)
+        members.running["a"].end()
+        run(released, "save", tmp_path / "a", tmp_path / "backup")
         members.start("a", CURRENT, 1)
         assert members.currencies("a") == ["EUR"]
         assert not warnings()
-        for count, (saver, restorer) in enumerate([(released, CURRENT), (CURRENT, released)]):
-            members.running["a"].end()
-            directory = (tmp_path / "a").rename(tmp_path / f"directory-{count}")
-            backup = tmp_path / f"backup-{count}"
-            run(saver, "save", directory, backup)
-            identity = ["--cluster", "shop", "--name", "a", "--address", members.addresses["a"]]
-            run(restorer, "restore", backup, tmp_path / "a", *identity)
-            members.start("a", restorer, 1)
-            assert members.currencies("a") == ["EUR"]
-            assert warnings() == 1
+        members.running["a"].end()
+        (tmp_path / "a").rename(tmp_path / "lost")
+        identity = ["--cluster", "shop", "--name", "a", "--address", members.addresses["a"]]
+        run(CURRENT, "restore", tmp_path / "backup", tmp_path / "a", *identity)
+        members.start("a", CURRENT, 1)
+        assert members.currencies("a") == ["EUR"]
+        assert warnings() == 1

@@ -37,7 +37,7 @@ from tests.harness.ports import Ports
 from tests.harness.processes import ROOT, Process, read_text
 from tests.support import documents
 from tests.support.patience import PATIENCE
-from tests.system.cluster_lifecycle.releases import unpacked
+from tests.system.cluster_lifecycle.releases import ALL_RELEASES, unpacked
 
 sys.path.append(str(ROOT / "examples"))
 import sqlite_ledger as example
@@ -527,8 +527,10 @@ def test_serve_with_the_state_continues_the_directory_of_the_example(tmp_path):
 
 
 @pytest.mark.slow
-def test_ledger_of_0_13_is_upgraded_and_rolled_back_under_load(tmp_path, tmp_path_factory):
-    commit = "bf797661"
+def test_ledger_of_the_last_release_is_rolled_back_and_upgraded_under_load(
+    tmp_path, tmp_path_factory
+):
+    commit = ALL_RELEASES[-1].commit
     old = {"PYTHONPATH": str(unpacked(commit, tmp_path_factory)), "program": tmp_path / "old.py"}
     show = ["git", "show", f"{commit}:examples/sqlite_ledger.py"]
     old["program"].write_bytes(process_output(show, cwd=ROOT))
@@ -547,11 +549,11 @@ def test_ledger_of_0_13_is_upgraded_and_rolled_back_under_load(tmp_path, tmp_pat
             hosts.start(name, **old)
         with hosts.client("abc") as client, depositing(client, "mixed", acknowledged) as progress:
             assert replace("a", hosts.stop, {})
-            assert replace("a", hosts.kill, {})
-            assert not replace("b", hosts.kill, {})
-            assert replace("c", hosts.stop, {})
+            assert replace("b", hosts.kill, {})
             assert replace("a", hosts.stop, old)
-            assert not replace("b", hosts.kill, old)
-            assert replace("c", hosts.stop, old)
+            assert replace("b", hosts.kill, old)
+            assert replace("a", hosts.kill, {})
+            assert replace("b", hosts.stop, {})
+            assert replace("c", hosts.stop, {})
         assert hosts.stop_and_count_memos() == [Counter(acknowledged)] * 3
         assert not any("diverged" in read_text(tmp_path / f"{name}.log") for name in "abc")

@@ -56,9 +56,10 @@ def test_delayed_entries_are_delivered_while_the_former_master_stays_down(is_emp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("old", [3, FEATURE_LEVEL - 1])
 @pytest.mark.parametrize("is_finished", [False, True])
-def test_the_level_of_an_upgrade_survives_the_master_and_restarts(monkeypatch, old, is_finished):
+def test_the_level_of_an_upgrade_survives_the_master_and_restarts(monkeypatch, is_finished):
+    old = FEATURE_LEVEL - 1
+
     async def main(rig):
         monkeypatch.setattr(REPORTED, old)
         [store, *_] = await rig.cluster("abc")

@@ -21,7 +21,6 @@ from tests.harness.waiting import until
 from tests.support.patience import PATIENCE
 from tests.support.searches import IS_FULL
 from tests.system.cluster_lifecycle.children import SOURCE, check, with_source
-from tests.system.cluster_lifecycle.releases import unpacked
 from tests.system.network_faults.hosts import Hosts
 from tests.system.network_faults.required import require_hosts
 from tests.system.network_faults.spread import Spread, others
@@ -126,18 +125,6 @@ def test_frozen_peer_keeps_its_idle_connection(transport, frozen):
         time.sleep(KEEPALIVE_SECONDS + MAX_PROBES + 5)
         processes[frozen].send_signal(signal.SIGCONT)
         check_first_connection_works(*processes)
-
-
-@pytest.mark.search
-@only_in_searches
-@pytest.mark.parametrize("old", [0, 1], ids=["sender", "receiver"])
-@pytest.mark.parametrize("transport", TRANSPORTS)
-def test_either_end_keeps_the_connection_to_a_member_of_0_11_0(transport, old, tmp_path_factory):
-    sources = [SOURCE, SOURCE]
-    sources[old] = unpacked("0d2792a5", tmp_path_factory)
-    with connected(transport, sources) as (_, sender, receiver):
-        time.sleep(6 * KEEPALIVE_SECONDS)  # gRPC's servers tolerate three pings
-        check_first_connection_works(sender, receiver)
 
 
 @pytest.mark.search

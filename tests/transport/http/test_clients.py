@@ -73,11 +73,14 @@ def test_headers_can_set_session_request_number_and_timeout() -> None:
             headers = {
                 "Clusterconsensus-Session": "12",
                 "Clusterconsensus-Request": "3",
+                "Clusterconsensus-Acked-Below": "2",
                 "Clusterconsensus-Timeout": "2.5",
             }
             _, _, answer = await ask(address, "submit", {"changes": [1]}, headers=headers)
             assert answer == [{"value": 4}]
-            call = calls.Submit(changes=[1], session=12, number=3, timeout_seconds=2.5)
+            call = calls.Submit(
+                changes=[1], session=12, number=3, acked_below=2, timeout_seconds=2.5
+            )
             assert handler.asked == [call]
             await ask(address, "ping", headers=headers)
             assert handler.asked[-1] == calls.Ping(timeout_seconds=2.5)
