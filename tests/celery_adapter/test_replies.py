@@ -176,9 +176,9 @@ async def count_chunks(store):
 
 
 @in_virtual_time
-async def test_old_requester_gets_an_error_and_the_chunks_expire(cluster):
+async def test_late_requester_gets_an_error_and_the_chunks_expire(cluster):
     notice = await send_large_reply(store := cluster.process())
-    assert "needs clusterconsensus 0.12.0" in json.loads(notice["body"])["w"]["error"]
+    assert "must read it within" in json.loads(notice["body"])["w"]["error"]
     assert await count_chunks(store) == 3
     await asyncio.sleep(broadcasts.BROADCAST_SECONDS + 2)
     assert await count_chunks(store) == 0

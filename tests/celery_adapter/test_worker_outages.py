@@ -2,15 +2,12 @@
 
 import contextlib
 import signal
-import sys
 import time
 
 import pytest
 from kombu.exceptions import OperationalError
 
 from tests.celery_adapter.broker_site import BACKEND, Site
-from tests.celery_adapter.released import installation_of
-from tests.harness.commands import process_output
 from tests.support.patience import PATIENCE
 
 HELD_LEASE_SECONDS = 30
@@ -83,18 +80,8 @@ def test_worker_whose_log_handler_sends_tasks_resumes_after_an_outage(tmp_path, 
         site.until(lambda: b'"shop"' in alerts() and b'"clusterconsensus.' in alerts())
 
 
-OLD_REQUESTER = """
-from celery import Celery
-app = Celery(broker="clusterconsensus://", broker_transport="clusterconsensus.celery:Transport")
-inspect = app.control.inspect(timeout={timeout}, limit=1)
-print(inspect.reserved(), inspect.ping())
-"""
-
-
 @pytest.mark.slow
-def test_busy_worker_lists_its_large_tasks_and_tells_an_old_requester_why_not(
-    tmp_path, tmp_path_factory
-):
+def test_busy_worker_lists_its_large_tasks(tmp_path):
     with Site(tmp_path) as site:
         site.worker("--prefetch-multiplier", 21, concurrency=1)
         site.send("hold", "held")
@@ -103,8 +90,3 @@ def test_busy_worker_lists_its_large_tasks_and_tells_an_old_requester_why_not(
         inspect = site.app.control.inspect(timeout=PATIENCE, limit=1)
         site.until(lambda: len(inspect.reserved()["w0@test"]) == 20)
         site.until(lambda: not site.store.range("celery/replies/").kvs)
-        old = site.environment | {"PYTHONPATH": str(installation_of("0.11.0", tmp_path_factory))}
-        command = [sys.executable, "-c", OLD_REQUESTER.format(timeout=PATIENCE)]
-        output = process_output(command, text=True, env=old)
-        assert "needs clusterconsensus 0.12.0" in output
-        assert "pong" in output

@@ -230,7 +230,7 @@ async def test_restore_reaches_a_watch_whose_result_is_unchanged(member):
 
 
 @with_member
-async def test_request_to_an_older_member_ends_with_its_last_watch(member):
+async def test_request_for_a_single_query_ends_with_its_last_watch(member):
     member.is_one_at_a_time = lambda: True
     seen = [member.follow(question) for question in ("kept", "shared", "shared")]
     await asyncio.sleep(6)  # the second request of each query

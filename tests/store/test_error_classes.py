@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from clusterconsensus import ConsensusError, OutcomeUnknownError
-from clusterconsensus.store import UnsupportedOperationError, WaitTimeoutError
+from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Release, RenewLeases
 from clusterconsensus.store.model.schedule_record import SCHEDULES, parse_record
 from tests.store.virtual import in_virtual_time, started, stop
@@ -23,8 +23,7 @@ BLOCKS = {
     "tick": lambda store: store.schedule("x", every=1).claim(timeout=5),
 }
 
-REFUSALS = [each for each in ERRORS if each not in (UnsupportedOperationError, WaitTimeoutError)]
-"""The first selects the steps for older members, and no request raises the second."""
+REFUSALS = [each for each in ERRORS if each is not WaitTimeoutError]  # no request raises that
 
 
 def is_transient(kind):

@@ -236,7 +236,7 @@ async def test_map_replaces_a_key_only_in_the_revision_that_was_read(cluster):
     assert [await values.delete("k") for _ in range(2)] == [True, False]
 
 
-def test_single_try_is_not_repeated_after_an_older_consumer_died_with_it():
+def test_single_try_is_not_repeated_after_a_death_in_an_old_log():
     async def main(cluster):
         store = cluster.process()
         queue = store.queue("q", max_tries=1)

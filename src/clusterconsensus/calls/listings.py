@@ -26,7 +26,7 @@ def display(data: bytes) -> str:
 
 
 class Process(msgspec.Struct, frozen=True):
-    """A holder of a lock or a waiter. Clients of earlier versions record no owner and no age."""
+    """A holder of a lock or a waiter. etcd's clients record no owner and no age."""
 
     owner: str
     value: str

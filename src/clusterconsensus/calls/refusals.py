@@ -26,7 +26,7 @@ class Refused(NamedTuple):
     message: str
     classes: str
     """A line ``module:name`` for its class, and for each base class below ``Refusal``.
-    A last line may hold its fields, which 0.9.0 skips like an unknown class."""
+    A last line may hold its fields."""
 
 
 def classes_of(refusal: Refusal) -> str:

@@ -128,7 +128,7 @@ def lacks_run(row: PeriodicTask, run: LastRun) -> bool:
     if run.count <= row.total_run_count:
         return False
     # The user may have reset the count too. A start time or an edit after the run indicates that.
-    # The time of an edit is not used if the run is from a beat of 0.10.0, which saves rows late.
+    # The time of an edit is not used if the stored run was sent before its row was saved.
     if row.start_time is not None:
         return run.time >= in_utc(row.start_time)
     return not run.updates_row_first or run.time > time_of_edit(row)

@@ -39,8 +39,7 @@ DATABASE_RETRY_SECONDS = 2.0
 ONE_OFF_CLAIM = timedelta(seconds=3)
 """The claim of a one-off task is dated this far ahead, so that other beats leave its row alone.
 
-After that, a row that is still enabled was not sent, and another beat can claim it. A beat of
-0.10.0 disables it instead.
+After that, a row that is still enabled was not sent, and another beat can claim it.
 """
 
 _MAX_SKEW = timedelta(seconds=MAX_SKEW_SECONDS)
@@ -162,8 +161,8 @@ class DatabaseScheduler(schedulers.DatabaseScheduler, Scheduler):
 
         Return the seconds to its next check, which are 0 after either action.
         """
-        # A beat of 0.10.0 sends before it updates the row, so a one-off task that it has claimed
-        # counts as sent even if the row is still enabled.
+        # A run in old data was sent before its row was updated, so its one-off task counts
+        # as sent even if the row is still enabled.
         was_sent_by_older_beat = stored.run.count > 0 and not stored.run.updates_row_first
         has_ended = beat_rows.has_ended(entry.model, self._now())
         if has_ended or (entry.model.one_off and was_sent_by_older_beat):

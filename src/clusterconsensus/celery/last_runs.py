@@ -30,7 +30,7 @@ class LastRun(msgspec.Struct, frozen=True):
     write_id: uuid.UUID = msgspec.field(default_factory=uuid.uuid4)
     """A unique id, by which a beat recognises its own write."""
     updates_row_first: bool = False
-    """Whether the beat updates django-celery-beat's row before it sends, which 0.10.0 does not."""
+    """Whether the beat updates django-celery-beat's row before it sends; not in old data."""
 
 
 @dataclass(frozen=True)

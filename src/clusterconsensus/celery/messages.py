@@ -15,7 +15,7 @@ Payload = dict[str, Any]
 """A message in the form that Kombu's virtual transports use."""
 
 DELAY_KEY_FIELD = "ticket"
-"""The stored field that names the delay key of a task. Released workers read it by this name."""
+"""The stored field that names the delay key of a task. Stored messages have this name."""
 
 EARLIEST_ZONE = timezone(timedelta(hours=14))
 """The time zone that reaches any given local time first."""

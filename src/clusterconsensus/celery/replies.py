@@ -5,7 +5,7 @@ which returns its running tasks to their queues, or with gevent would end its ma
 
 A reply is a broadcast. If it exceeds the size of a value, the worker stores it in *chunks*, and
 broadcasts a *notice* that names them. The requester reads the chunks, and deletes them. The notice
-is itself an error reply, for a requester that cannot read them, such as one of release 0.11.0.
+is itself an error reply, for a requester that cannot read them in time.
 """
 
 import asyncio
@@ -101,8 +101,8 @@ def prepare_reply(payload: Payload, exchange: str, routing_key: str) -> Reply:
         )
         return Reply(exchange, routing_key, messages.encode(refusal))
     notice = error_reply(
-        f"above {MAX_VALUE_BYTES / MIB:g} MiB, the requester needs clusterconsensus 0.12.0 or "
-        f"newer, and must read it within {broadcasts.BROADCAST_SECONDS} seconds"
+        f"above {MAX_VALUE_BYTES / MIB:g} MiB, the requester "
+        f"must read it within {broadcasts.BROADCAST_SECONDS} seconds"
     )
     refusal = error_reply("it exceeds the room that the store's quota leaves")
     return Reply(exchange, routing_key, messages.encode(refusal), notice, body)

@@ -15,7 +15,7 @@ from clusterconsensus.consensus.types import Incarnation, member_id_of
 
 
 def declares_same(one: Build, other: Build) -> bool:
-    """Return whether two builds declare the same versions. Earlier releases have only version 1."""
+    """Return whether two builds declare the same versions. An unreported one counts as 1."""
     first, second = ((each.version or 1, each.oldest_version or 1) for each in (one, other))
     return first == second
 

@@ -134,8 +134,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
 class Accepted(msgspec.Struct, frozen=True, array_like=True, tag="accepted"):
     """The listener accepts a channel, at once or when its cluster has been attached.
 
-    ``id`` is its member of that cluster. Releases before 0.9.0 neither send nor read it, and send
-    this message only after a refusal.
+    ``id`` is its member of that cluster.
     """
 
     channel: int

@@ -85,7 +85,7 @@ class Channel:
         """Reset the backoff, because the peer has accepted the channel.
 
         Arguments:
-            member_id: The cluster's member in that process; empty from releases before 0.9.0.
+            member_id: The cluster's member in that process.
         """
         self.refused_until = 0.0
         self.failures = 0

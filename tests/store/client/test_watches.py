@@ -35,7 +35,6 @@ def test_many_watches_share_one_connection(is_bare, count):
         reading = asyncio.gather(*(anext(client.watch(key)) for key in keys))
         await asyncio.sleep(0.2)
         assert len(client.open) == 1
-        # An old member's read has no header, so one status shows that a member has answered.
         assert client.sent.total() <= 4
         for start in range(0, count, 100):
             await store.transaction([], list(map(Put, keys[start : start + 100])))

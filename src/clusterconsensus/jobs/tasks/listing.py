@@ -79,7 +79,7 @@ class _StoredTask(NamedTuple):
         record = decode(self.record.value)
         if self.dead_letter:
             return _as_dead_letter(record, parse_failure(self.tries) or Failure())
-        if record.is_abandoned and record.dead_letter:  # an old client has requeued it
+        if record.is_abandoned and record.dead_letter:  # old data: requeued, not reopened
             return record.reopened()
         if record.status != "RUNNING":
             return record

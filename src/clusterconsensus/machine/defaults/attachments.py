@@ -3,7 +3,6 @@
 A call is ``[method, arguments, named arguments]``. Inside the member that receives it, the
 attachment is a fourth item of the encoded call, and counts towards its size. When the member sends
 a group of calls, their attachments move to the map that is logged with the group (``signatures``).
-Earlier releases store but ignore them there, so they need no feature level.
 
 A *record* is a value with named fields, such as a dataclass.
 """

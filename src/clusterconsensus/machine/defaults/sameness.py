@@ -66,7 +66,7 @@ def stays_omitted(value: object) -> bool:
     """Return whether a default holds a collection that must not be added to a call's data.
 
     Encoding would lose a collection's option. An empty deque, Counter, OrderedDict or defaultdict
-    also stays out, because members of release 0.7.0 accept these types only as omitted fields.
+    also stays out, because all members must log the same defaults for a call.
     """
     return has_option(value) or (type(value) in COLLECTIONS and not value)
 

@@ -46,8 +46,7 @@ class CounterActors(RecipeActors):
                 )
             except OutcomeUnknownError as unknown:
                 result = await process.store.retry(unknown)
-                if not isinstance(result, AddResult):
-                    raise  # a step of the fallback for older members, which returns no sum
+                assert isinstance(result, AddResult)
                 total = result.value
                 self.count(process, "addition retried")
         except ConsensusError as error:

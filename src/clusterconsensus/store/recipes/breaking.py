@@ -47,7 +47,7 @@ async def break_lock(
     )
     if not (await store.transaction([is_same_holder], [Delete(holder.key)])).succeeded:
         return None
-    # Clients of etcd and of earlier versions write no owner record.
+    # etcd's clients write no owner record.
     return display(record.owner.encode() if record else holder.value), holder.create_revision
 
 

@@ -22,7 +22,7 @@ class Contender(msgspec.Struct, frozen=True):
         token: Its fencing token.
         lease: The id of its lease.
         holds: Whether it holds the lock.
-        owner: Its process, as ``host:pid``. Empty for clients of etcd and of earlier versions.
+        owner: Its process, as ``host:pid``. Empty for clients of etcd.
         since: The Unix time at which it began to hold, or else to wait; None if unknown. For two
             seconds after a hand-over, and after a shorter wait, this is the start of the wait.
     """

@@ -3,7 +3,7 @@
 **Batching.** Messages queued while a batch is being written form the next batch. Under load there
 are few large batches; when idle, a message is sent immediately.
 
-**Keepalive.** gRPC offers no TCP keepalive, and members up to 0.11.0 close a connection that sends
+**Keepalive.** gRPC offers no TCP keepalive, and its servers close a connection that sends
 frequent HTTP/2 pings. An empty batch keeps the connection known to firewalls instead. Only the
 peer's kernel must acknowledge it, so a frozen peer keeps its idle calls.
 

@@ -14,8 +14,8 @@ Digests = dict[str, int]
 """A digest for each part of a state, by name."""
 
 _UNREADABLE = b"\xde\x00\x00"
-"""An empty map in MessagePack's 16-bit form, which the encoder never chooses. A master of 0.12.0
-reads it as no digests, and compares only the results.
+"""An empty map in MessagePack's 16-bit form, which the encoder never chooses. It keeps the
+shape of the message, which members decode by position.
 """
 _SKIPPED = b""
 
