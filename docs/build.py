@@ -29,83 +29,6 @@ OBJECT_LINK = re.compile(
     r"\]\((?:\.\./)?(?:reference/)?api(?:-store)?\.md#(clusterconsensus\.[\w.]+)\)"
 )
 
-MOVED = {
-    "alternatives": "start/alternatives.html",
-    "api": "reference/api.html",
-    "api-store": "reference/api-store.html",
-    "backups": "operating/backups.html",
-    "celery": "celery/index.html",
-    "changing-a-class": "classes/changing.html",
-    "checks": "internals/development.html",
-    "classes/master": "classes/outbox.html",
-    "cli": "reference/cli.html",
-    "comparison": "start/alternatives.html",
-    "compatibility": "reference/compatibility.html",
-    "concepts": "start/concepts.html",
-    "deployment": "operating/deployment.html",
-    "design": "internals/design.html",
-    "disk": "classes/disk.html",
-    "divergence": "internals/protocol.html",
-    "django": "django/index.html",
-    "django-cache": "django/index.html",
-    "django-tasks": "django/tasks.html",
-    "embedding": "classes/custom-state.html",
-    "errors": "reference/errors.html",
-    "etcd": "reference/etcd.html",
-    "etcd-differences": "reference/etcd.html",
-    "exact-celery": "celery/reference.html",
-    "exact-django-cache": "django/index.html",
-    "exact-jobs": "jobs/workers.html",
-    "exact-machine": "classes/reference.html",
-    "exact-operations": "operating/maintenance.html",
-    "exact-store": "store/index.html",
-    "exact-tasks": "jobs/tasks.html",
-    "exact-workers": "web/sharing.html",
-    "examples": "index.html",
-    "extending": "reference/extending.html",
-    "grpc": "reference/grpc.html",
-    "http": "reference/http.html",
-    "inspecting": "operating/inspecting.html",
-    "jobs": "jobs/index.html",
-    "keys": "store/keys.html",
-    "kubernetes": "operating/kubernetes.html",
-    "lock-command": "store/shell.html",
-    "locks": "store/locks.html",
-    "machine": "classes/index.html",
-    "maps": "store/maps.html",
-    "metrics": "reference/metrics.html",
-    "monitoring": "operating/monitoring.html",
-    "operations": "operating/maintenance.html",
-    "performance": "reference/performance.html",
-    "promises": "start/guarantees.html",
-    "protocol": "internals/protocol.html",
-    "queues": "store/queues.html",
-    "rehearsal": "internals/testing.html",
-    "releasing": "internals/development.html",
-    "runbook": "operating/runbook.html",
-    "schedules": "store/schedules.html",
-    "security": "operating/security.html",
-    "settings": "reference/settings.html",
-    "simulation": "classes/simulation.html",
-    "stability": "reference/compatibility.html",
-    "store": "store/index.html",
-    "store-client": "store/client.html",
-    "store-limits": "reference/limits.html",
-    "testing": "internals/testing.html",
-    "testing-your-parts": "reference/extending.html",
-    "threads": "web/blocking.html",
-    "three-hosts": "start/three-hosts.html",
-    "transports": "reference/extending.html",
-    "troubleshooting": "operating/troubleshooting.html",
-    "unit-tests": "web/testing.html",
-    "upgrading": "operating/upgrading.html",
-    "versions": "classes/changing.html",
-    "web": "web/index.html",
-    "workers": "web/sharing.html",
-    "writing-tests": "internals/development.html",
-}
-"""The redirect target of each page that no longer exists."""
-
 
 @cache
 def _package() -> Any:
@@ -170,8 +93,6 @@ def with_api_pages(item: Any) -> Any:
 def write_pages(pages: Path) -> None:
     """Copy the manual into a new directory, and add the generated pages."""
     shutil.copytree(ROOT / "docs", pages, ignore=shutil.ignore_patterns("*.py", "*.d2", "__py*"))
-    for old in MOVED:  # a pointer for readers of the checkout; the site redirects instead
-        (pages / f"{old}.md").unlink(missing_ok=True)
     changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
     (pages / "changelog.md").write_text(changelog.replace("](docs/", "]("), "utf-8")
     (pages / "api").mkdir()
@@ -225,20 +146,6 @@ def demote_api_in_search(site: Path) -> None:
         path.write_text(before + json.dumps(index) + after, "utf-8")
 
 
-def write_redirects(site: Path) -> None:
-    """Write a page for each moved page. Unlike the theme's redirects, these work from disk."""
-    for old, new in MOVED.items():
-        if not (site / new).exists():
-            sys.exit(f"{old}.html redirects to {new}, which does not exist")
-        url = "../" * old.count("/") + new
-        page = (
-            f'<script>location.replace("{url}" + location.hash)</script>'
-            f'<noscript><meta http-equiv="refresh" content="0; url={url}"></noscript>'
-            f'<a href="{url}">{new}</a>\n'
-        )
-        (site / f"{old}.html").write_text(page, "utf-8")
-
-
 def build(work: Path) -> Path:
     """Build the site in a directory, and return its path. Exit if a link is broken."""
     shutil.rmtree(work, ignore_errors=True)
@@ -248,7 +155,6 @@ def build(work: Path) -> Path:
         sys.exit("failed to build the site")
     clean_docstrings(work / "site")
     demote_api_in_search(work / "site")
-    write_redirects(work / "site")
     return work / "site"
 
 

@@ -34,8 +34,6 @@ SIZES = (("GiB", 1024**3), ("MiB", 1024**2), ("KiB", 1024))
 RULE = re.compile(r"\b([DERSLXIMWKTV]\d{1,2}[a-g]?|[IC]-\d{1,2})\b")
 COMMIT = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])(?:[\da-f]{7,12}|[\da-f]{40})\b")
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-POINTERS = {"versions.md", "exact-machine.md", "settings.md", "protocol.md"}
-"""Released messages name these pages, so each still leads to its successor."""
 SOLD = re.compile(r"^([abc]) sold apple number (\d+)$")
 
 
@@ -272,8 +270,7 @@ def slug(heading: str) -> str:
 def anchors(path: Path) -> set[str]:
     text = read(path)
     headings = {slug(heading) for heading in re.findall(r"^#+ (.*)$", text, re.MULTILINE)}
-    moved = set(re.findall(r'<a id="([\w-]+)"></a>', text))
-    return headings | moved | set(re.findall(r"^::: ([\w.]+)$", text, re.MULTILINE))
+    return headings | set(re.findall(r"^::: ([\w.]+)$", text, re.MULTILINE))
 
 
 @pytest.mark.parametrize("path", TEXTS, ids=lambda path: str(path.relative_to(ROOT)))
@@ -315,42 +312,10 @@ def test_paths_of_the_manual_in_other_files_exist() -> None:
             assert not anchor or anchor in anchors(DOCS / file), f"{path}: {anchor}"
 
 
-def test_pages_and_headings_that_released_messages_name_exist() -> None:
-    assert all((DOCS / name).exists() for name in POINTERS)
-    assert "changing-a-default" in anchors(DOCS / "versions.md")
-    assert "refusals" in anchors(DOCS / "exact-machine.md")
-    assert {"a-large-state", "a-call-never-returns"} <= set().union(*map(anchors, PAGES))
-
-
-@pytest.mark.parametrize(
-    ("name", "anchor", "successor"),
-    [
-        ("index.md", "a-large-state", "reference.md#a-large-state"),
-        ("index.md", "closing", "running.md"),
-        ("index.md", "expiry-and-work-of-the-master", "timers.md"),
-        ("index.md", "fencing-tokens", "outbox.md#work-of-the-master"),
-        ("index.md", "reacting-to-changes", "events.md"),
-        ("index.md", "starting", "running.md"),
-        ("index.md", "timers", "timers.md"),
-        ("index.md", "watching-a-query", "watches.md"),
-        ("index.md", "web-workers", "clients.md"),
-        ("index.md", "work-of-the-master", "outbox.md#work-of-the-master"),
-        ("reference.md", "callbacks", "events.md#callbacks"),
-        ("reference.md", "events", "events.md"),
-        ("reference.md", "timers", "timers.md"),
-    ],
-)
-def test_released_anchor_of_a_moved_section_precedes_a_link_to_its_successor(
-    name: str, anchor: str, successor: str
-) -> None:
-    _, _, following = read(DOCS / "classes" / name).partition(f'<a id="{anchor}"></a>')
-    assert LINK.findall(following)[:1] == [successor]
-
-
 def test_the_navigation_lists_every_page() -> None:
     navigation = read(ROOT / "mkdocs.yml").partition("\nnav:")[2]
     listed = re.findall(r": (\S+\.md)$", navigation, re.MULTILINE)
-    pages = {str(path.relative_to(DOCS)) for path in PAGES} - POINTERS
+    pages = {str(path.relative_to(DOCS)) for path in PAGES}
     assert sorted(listed) == sorted(["changelog.md", *pages])
 
 

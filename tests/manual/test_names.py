@@ -6,7 +6,7 @@ from functools import cache
 
 from tests.harness.processes import ROOT
 from tests.support import documents
-from tests.support.documents import DOCS, PAGES, blocks, read, whole_manual
+from tests.support.documents import PAGES, blocks, read, whole_manual
 
 LOOKUP = re.compile(
     r'(?<![\w.])(examples?|tabs|values?|states|passage|page|Page|examples_of)\(\s*"([\w/-]+)"'
@@ -52,9 +52,3 @@ def test_every_python_example_of_the_manual_has_a_test():
 def test_no_comment_begins_a_line_of_text():
     """GitHub would show that line without formatting."""
     assert re.findall(r"^ *<!--.*?-->.+", whole_manual(), re.MULTILINE) == []
-
-
-def test_every_redirect_leads_to_a_page():
-    targets = re.findall(r'^    "[\w-]+": "([\w/-]+)\.html",$', read(DOCS / "build.py"), re.M)
-    assert targets
-    assert [each for each in targets if DOCS / f"{each}.md" not in PAGES] == []

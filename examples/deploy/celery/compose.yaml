@@ -22,7 +22,7 @@ x-member: &member
     CLUSTERCONSENSUS_DIRECTORY: /data/store
     CLUSTERCONSENSUS_LISTEN: 0.0.0.0:7001
     CLUSTERCONSENSUS_CLIENT: 0.0.0.0:7200
-    # Keeps past calls, and so deleted data. Remove it before a rollback to 0.14.0.
+    # Keeps past calls, and so deleted data.
     CLUSTERCONSENSUS_SET: archive_bytes=2GiB
     # This host and the containers of the network `store` have full access. Publish neither port.
     CLUSTERCONSENSUS_PLAIN_TEXT: "true"
