@@ -26,6 +26,7 @@ from tests.django_backends.task_app import (
     refreshed,
     work,
 )
+from tests.jobs.overtime import set_overtime
 from tests.support.error_table import example
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import Background, until
@@ -321,6 +322,7 @@ def test_timeout_that_cannot_be_saved_is_logged(app, monkeypatch, caplog):
     def fail(*arguments, **options):
         raise example(DeniedError)
 
+    set_overtime(monkeypatch, 0)
     with configured(TIME_LIMIT=0.01):
         result = app.wait_for_ever.enqueue()
         monkeypatch.setattr(app.store, "put_if", fail)

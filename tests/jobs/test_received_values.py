@@ -1,4 +1,4 @@
-"""A task or a scheduled function receives what was sent, or the sender is warned."""
+"""A task or a scheduled function receives what was sent, or the sender is told."""
 
 import asyncio
 import dataclasses
@@ -16,7 +16,7 @@ import pydantic
 import pytest
 from msgspec.structs import replace
 
-from clusterconsensus.jobs import Jobs, current_task, functions
+from clusterconsensus.jobs import Jobs, TaskFailedError, current_task, functions
 from clusterconsensus.store import Tick
 from clusterconsensus.testing import BlockingTemporaryStore, TemporaryStore
 from tests.support.patience import PATIENCE
@@ -50,6 +50,20 @@ class Line(TypedDict):
 
 class Size(enum.IntEnum):
     SMALL = 1
+
+
+class Mean(float):
+    pass
+
+
+class Moment(datetime):
+    pass
+
+
+@dataclasses.dataclass
+class Event:
+    at: datetime
+    details: dict
 
 
 class Timed(Protocol):
@@ -118,26 +132,15 @@ def test_decorator_that_cannot_take_a_keyword_gets_it_by_position(jobs, wrapper)
 @pytest.mark.parametrize(
     ("annotation", "sent", "arrived", "lost"),
     [
-        (dict, {"price": Decimal(20)}, {"price": "20"}, "Decimal"),
-        (dict[str, Any], {"a": [{"b": DAY}]}, {"a": [{"b": "2030-01-02"}]}, "date"),
-        (dict, {DAY: 1}, {"2030-01-02": 1}, "date"),
-        (list, [Order(day=DAY)], [{"day": "2030-01-02"}], "Order"),
         (list[dict[str, str]], [Order(day=DAY)], [{"day": "2030-01-02"}], "Order"),
         (Any, {1}, [1], "set"),
         (object, (1,), [1], "tuple"),
-        (Any, Size.SMALL, 1, "Size"),
-        (Any, Counter("a"), {"a": 1}, "Counter"),
+        (Any, Size.SMALL, 1, None),
+        (Any, Counter("a"), {"a": 1}, None),
+        (dict, {"mean": Mean(0.5)}, {"mean": 0.5}, None),
+        (Event, Event(Moment(2030, 1, 2), {}), Event(datetime(2030, 1, 2), {}), None),
         (str, UUID(int=0), str(UUID(int=0)), "UUID"),
         (Node, Node({"a": (1,)}), Node({"a": [1]}), "tuple"),
-        (
-            Line,
-            Line(price=Decimal(1), more=Decimal(2)),
-            Line(price=Decimal(1), more="2"),
-            "Decimal",
-        ),
-        (Iterable[Order], [RushOrder(day=DAY)], [Order(day=DAY)], "RushOrder"),
-        (Iterable, [DAY], ["2030-01-02"], "date"),
-        (Iterable[int], [DAY], ["2030-01-02"], "date"),
         (Reversible[date], [DAY], [DAY], None),
         (Container[date], [DAY], [DAY], None),
         (Box[int], Box(item=1), Box[int](item=1), None),
@@ -151,7 +154,9 @@ def test_decorator_that_cannot_take_a_keyword_gets_it_by_position(jobs, wrapper)
         (Order, {"day": "2030-01-02"}, Order(day=DAY), None),
     ],
 )
-def test_argument_keeps_its_type_or_warns_once(jobs, caplog, annotation, sent, arrived, lost):
+def test_argument_keeps_its_value_and_warns_once_about_a_type(
+    jobs, caplog, annotation, sent, arrived, lost
+):
     @jobs.task(name="t")
     def show(value: annotation):
         return repr(value)
@@ -159,6 +164,46 @@ def test_argument_keeps_its_type_or_warns_once(jobs, caplog, annotation, sent, a
     assert [run(jobs, show, sent) for _ in range(2)] == [repr(arrived)] * 2
     warned = [text.partition(",")[0] for text in caplog.messages if "loses" in text]
     assert warned == ([f"argument 'value' of task 't' loses the type {lost}"] if lost else [])
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("annotation", "value", "lost"),
+    [
+        (dict, {"price": Decimal(20)}, "Decimal"),
+        (dict, {"data": b"bytes"}, "bytes"),
+        (Any, UUID(int=0), "UUID"),
+        (dict[str, Any], {"a": [{"b": DAY}]}, "date"),
+        (dict, {DAY: 1}, "date"),
+        (list, [Order(day=DAY)], "Order"),
+        (Line, Line(price=Decimal(1), more=Decimal(2)), "Decimal"),
+        (Iterable[Order], [RushOrder(day=DAY)], "RushOrder"),
+        (Iterable, [DAY], "date"),
+        (Iterable[int], [DAY], "date"),
+    ],
+)
+def test_argument_result_or_entry_that_would_change_is_refused(jobs, annotation, value, lost):
+    @jobs.task
+    def receive(value: annotation): ...
+
+    @jobs.task
+    def produce() -> annotation:
+        return value
+
+    remedy = f"{lost}.*annotat"
+    for send in (receive.enqueue, jobs.store.queue("entries", annotation).put):
+        with pytest.raises((TypeError, ValueError), match=f"{remedy}|Order"):
+            send(value)
+    with pytest.raises(TaskFailedError, match=f"the result of task.*{remedy}"):
+        run(jobs, produce)
+    assert [each.tries for each in jobs.results("failed")] == [1]
+
+
+def test_result_that_is_not_kept_may_have_any_type(jobs):
+    task = jobs.task(name="t", result_ttl=0)(lambda: {"price": Decimal(20)})
+    task.enqueue()
+    jobs.store.run_until_empty(task)
+    assert jobs.results("failed") == []
 
 
 @pytest.mark.parametrize("annotation", [str, Order, Iterable[int], Annotated[int, "a"], int | str])
@@ -173,22 +218,23 @@ def test_only_a_parameter_whose_default_is_none_accepts_none(jobs, annotation):
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "stored"),
+    ("value", "stored"),
     [
-        (Any, {200: 3, None: 1, True: 2, 0.5: 4}, {"200": 3, "null": 1, "true": 2, "0.5": 4}),
-        (dict, Counter([Size.SMALL]), {"1": 1}),
-        (list[dict], ({1: DAY, DAY: float("nan")},), [{"1": "2030-01-02", "2030-01-02": None}]),
-        (dict[int, Any], {1: {2: 3}}, {1: {"2": 3}}),
-        (Node, Node({1: 2}), Node({"1": 2})),
+        ({200: 3, None: 1, True: 2, 0.5: 4}, {"200": 3, "null": 1, "true": 2, "0.5": 4}),
+        (Counter([Size.SMALL]), {"1": 1}),
+        (({1: DAY, DAY: float("nan")},), [{"1": "2030-01-02", "2030-01-02": None}]),
+        (Node({1: 2}), {"data": {"1": 2}, "next": None}),
     ],
 )
-def test_untyped_result_and_progress_take_the_form_of_json(jobs, annotation, value, stored):
+def test_progress_takes_the_form_of_json_but_an_untyped_result_must_not_change(jobs, value, stored):
     @jobs.task
-    def summarize() -> annotation:
+    def summarize():
         current_task().report(value)
         return value
 
-    assert run(jobs, summarize) == stored
+    with pytest.raises(TaskFailedError, match="failed to store the result"):
+        run(jobs, summarize)
+    assert jobs.results("failed")[0].progress == stored
 
 
 def test_result_that_contradicts_its_exact_type_fails(jobs):

@@ -614,7 +614,7 @@ class Execution(ABC, Generic[TaskT]):
                 reason = f"its entry is a dead letter after {dead.tries} tries: {error}"
         record = replace(record, dead_letter=entry_id)
         if is_removed and entry_id and not self.reruns_records:  # it can never run again
-            record = replace(record, args=[], kwargs={})
+            record = replace(record, args=[], kwargs={}, unset=[])
             await self._fail(record, revision, self.abandoned_error(reason), entry=None)
         else:
             await self._abandon(record, revision, reason, entry=None)
@@ -658,6 +658,7 @@ class Execution(ABC, Generic[TaskT]):
             return_value=None,
             args=[],
             kwargs={},
+            unset=[],
             errors=[],
             dead_letter="",
         )

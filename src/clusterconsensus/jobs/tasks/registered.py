@@ -22,6 +22,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.unset import find_unset
 from clusterconsensus.jobs import functions
 from clusterconsensus.jobs.runner import OwnLimits, Plan, Registration
 from clusterconsensus.jobs.running_job import logger
@@ -360,6 +362,7 @@ class TaskExecution(Execution[_Call]):
             args=[],
             kwargs={},
             positional=None,
+            unset=[] if type(stored) in SIMPLE else find_unset(value),
             errors=[],
         )
 

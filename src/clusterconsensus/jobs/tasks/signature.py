@@ -16,8 +16,10 @@ from typing import Any, Optional
 
 from msgspec import Raw
 
+from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.unset import Unset, find_unset, restore_unset
 from clusterconsensus.jobs.functions import Function, annotation_of, name_of, wrappers_accept
-from clusterconsensus.jobs.tasks.conversion import ArgumentConversion, Conversion
+from clusterconsensus.jobs.tasks.conversion import Conversion
 from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, checked_json
 from clusterconsensus.store.running.job_checks import signature_of
 from clusterconsensus.store.task_record import Record
@@ -33,7 +35,7 @@ class Signature:
         self._function = function
         self._signature = signature_of(function)
         self._conversions = {
-            parameter.name: ArgumentConversion(
+            parameter.name: Conversion(
                 f"argument {parameter.name!r} of task {name!r}",
                 _argument_type(function, parameter),
                 is_plain=parameter.annotation is parameter.empty,
@@ -46,13 +48,17 @@ class Signature:
         self.result = Conversion(f"the result of task {name!r}", _type_of(function, returned))
         """The conversion of the function's return value."""
 
-    def dump(self, args: Sequence[object], kwargs: Mapping[str, object]) -> Arguments:
-        """Return the arguments of a call as they are stored: a list of unnamed ones, and a dict.
+    def dump(
+        self, args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> tuple[list[Any], dict[str, Any], Unset]:
+        """Return a call as it is stored: unnamed and named arguments, and their unset fields.
 
         A positional argument is stored under its parameter's name, unless that parameter is
         positional-only or the call has values for ``*args``.
         """
-        bound = self._converted(args, kwargs, Conversion.convert)
+        bound = self._bind(args, kwargs)
+        given = bound.arguments
+        bound.arguments = self._converted(given, Conversion.convert)
         names = list(bound.arguments)
         kinds = [self._signature.parameters[name].kind for name in names]
         unnamed = list(bound.args)
@@ -68,11 +74,8 @@ class Signature:
             for name, data in bound.arguments.items():  # blame a single argument, if possible
                 checked_json(self._conversions[name].what, data)
             checked_json(f"the arguments {names} of task {self._name!r}", [unnamed, named])
-        return unnamed, named
-
-    def load(self, args: list[Any], kwargs: dict[str, Any]) -> inspect.BoundArguments:
-        """Return the arguments of a stored call, or raise an error if they do not fit."""
-        return self._converted(args, kwargs, Conversion.load)
+        is_simple = SIMPLE.issuperset(map(type, given.values()))
+        return unnamed, named, [] if is_simple else find_unset(given)
 
     def call_of(self, record: Record) -> Arguments:
         """Return the arguments of a stored call, by position or by name as the caller passed them.
@@ -80,7 +83,10 @@ class Signature:
         ``record.positional`` is the number of arguments that the caller passed by position. If the
         record lacks it, or a decorator accepts no names, as many as possible are positional.
         """
-        bound = self.load(record.args, record.kwargs)
+        bound = self._bind(record.args, record.kwargs)
+        bound.arguments = self._converted(bound.arguments, Conversion.load)
+        if record.unset:
+            restore_unset(bound.arguments, record.unset)
         args = list(bound.args)
         kwargs = bound.kwargs
         if record.positional is None:
@@ -95,21 +101,19 @@ class Signature:
             return args, kwargs
         return as_written
 
-    def _converted(
-        self,
-        args: Sequence[object],
-        kwargs: Mapping[str, object],
-        convert: Callable[[Conversion, object], object],
-    ) -> inspect.BoundArguments:
-        """Bind a call to the parameters, and apply ``convert`` to each argument."""
+    def _bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> inspect.BoundArguments:
+        """Bind a call to the parameters, or raise ``TypeError`` if it does not fit."""
         try:
-            bound = self._signature.bind(*args, **kwargs)
+            return self._signature.bind(*args, **kwargs)
         except TypeError as error:
             names = ", ".join(self._signature.parameters)
             raise TypeError(f"invalid call of task {self._name!r} ({names}): {error}") from None
-        for name, value in bound.arguments.items():
-            bound.arguments[name] = convert(self._conversions[name], value)
-        return bound
+
+    def _converted(
+        self, arguments: Mapping[str, object], convert: Callable[[Conversion, object], object]
+    ) -> Any:
+        """Return bound arguments with ``convert`` applied to each."""
+        return {name: convert(self._conversions[name], each) for name, each in arguments.items()}
 
 
 def _positional_count(record: Record, names: list[str]) -> int:
