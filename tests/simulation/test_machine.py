@@ -493,7 +493,7 @@ def test_durable_view_matches_journal_state() -> None:
             for seq in range(1, log.last_seq + 1)
         )
         again = DurableView("/data", life.name.partition("@")[2])
-        again.read(life.machine.disk)
+        again.read(cluster.machine_of(life.name).disk)
         assert again.entries == life.durable_log.entries
         assert again.promised == life.durable_log.promised
 

@@ -6,19 +6,39 @@ fault injector's hooks.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.effects import Effect
 from clusterconsensus.consensus.types import ZERO, Ballot, EntryKind, Incarnation, Role
+from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.checkers.invariants import rule_of
 from clusterconsensus.simulation.checkers.snapshots import read_snapshot
+from clusterconsensus.simulation.checkers.state_invariants import ClusterChecker
 from clusterconsensus.simulation.incarnation import DIRECTORY, MemberIncarnation
-from clusterconsensus.simulation.report.recording import Recorder
+from clusterconsensus.simulation.machine import Machine
+from clusterconsensus.simulation.report.recording import MarkKind, Recorder
+from clusterconsensus.simulation.report.trace import Trace
+from clusterconsensus.simulation.world.loop import World
 
-if TYPE_CHECKING:
-    from clusterconsensus.simulation.cluster import Cluster
+
+class ObservedCluster(Protocol):
+    """The cluster, as its observer uses it. ``Cluster`` describes the attributes."""
+
+    world: World
+    settings: Settings
+    machines: dict[str, Machine]
+    ghost: ClusterChecker
+    sometimes: Counter[str]
+    trace: Trace
+    recorder: Recorder | None
+    on_configuration: Callable[[Machine], None] | None
+    on_accepts: Callable[[Machine], None] | None
+    on_install: Callable[[Machine], None] | None
+
+    def tell(self, machine_id: str, kind: MarkKind, text: str) -> None: ...
 
 
 class EffectObserver:
@@ -28,7 +48,7 @@ class EffectObserver:
         cluster: The cluster to observe.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ObservedCluster) -> None:
         self.cluster = cluster
         self.masterships: list[tuple[float, str]] = []
         """The start time and member id of each mastership."""
@@ -53,18 +73,18 @@ class EffectObserver:
                 self._on_role(incarnation, effect)
             elif isinstance(effect, effects.Install):
                 cluster.sometimes["snapshot installed"] += 1
-                cluster.tell(
-                    incarnation.machine.id, "note", f"installs the snapshot {effect.snapshot}"
-                )
+                cluster.tell(incarnation.id, "note", f"installs the snapshot {effect.snapshot}")
                 if cluster.on_install is not None:
-                    cluster.on_install(incarnation.machine)
+                    cluster.on_install(self.cluster.machines[incarnation.id])
             elif isinstance(effect, effects.Compact):
                 if effect.seq > self._bases.get(incarnation.name, 0):
                     self._bases[incarnation.name] = effect.seq
                     cluster.sometimes["log compacted"] += 1
             elif isinstance(effect, effects.Recovered):
-                cluster.sometimes["recovering left"] += not incarnation.machine.in_doubt
-                cluster.tell(incarnation.machine.id, "note", f"has recovered up to {effect.seq}")
+                cluster.sometimes["recovering left"] += not self.cluster.machines[
+                    incarnation.id
+                ].in_doubt
+                cluster.tell(incarnation.id, "note", f"has recovered up to {effect.seq}")
             elif isinstance(effect, effects.Load):
                 cluster.sometimes["entries read back from the journal"] += 1
             elif isinstance(effect, effects.Diverged):
@@ -77,7 +97,7 @@ class EffectObserver:
         self, recorder: Recorder, incarnation: MemberIncarnation, found: Sequence[Effect]
     ) -> None:
         """Record the log changes of one driver iteration for the report."""
-        now, machine_id = self.cluster.world.now, incarnation.machine.id
+        now, machine_id = self.cluster.world.now, incarnation.id
         for effect in found:
             if isinstance(effect, effects.Apply):
                 recorder.mark(now, machine_id, "commit", f"{effect.seq} is committed")
@@ -97,7 +117,7 @@ class EffectObserver:
         sometimes, message = self.cluster.sometimes, effect.message
         if isinstance(message, messages.Accept):
             if message.entries and self.cluster.on_accepts is not None:
-                self.cluster.on_accepts(incarnation.machine)
+                self.cluster.on_accepts(self.cluster.machines[incarnation.id])
         elif isinstance(message, messages.Accepted):
             if not incarnation.belongs:
                 self._check_identity(incarnation)
@@ -132,10 +152,8 @@ class EffectObserver:
         self._snapshots[incarnation.name] = event.snapshot.seq
         self.cluster.sometimes["snapshot taken" if taken else "snapshot received"] += 1
         name = f"snapshot {event.snapshot}"
-        self.cluster.tell(
-            incarnation.machine.id, "note", f"{'took' if taken else 'received'} the {name}"
-        )
-        machine = incarnation.machine
+        self.cluster.tell(incarnation.id, "note", f"{'took' if taken else 'received'} the {name}")
+        machine = self.cluster.machines[incarnation.id]
         path = f"{DIRECTORY}/snapshot-{event.snapshot.seq:020}.snap"
         content = machine.disk.durable_names.get(path)
         found = None if content is None else read_snapshot(path, content)
@@ -154,7 +172,9 @@ class EffectObserver:
     def _check_identity(self, incarnation: MemberIncarnation) -> None:
         """Check that a member's cluster id is durable before its first acknowledgement (D9)."""
         incarnation.belongs = True
-        identity = bytes(incarnation.machine.disk.content(f"{DIRECTORY}/identity").durable)
+        identity = bytes(
+            self.cluster.machines[incarnation.id].disk.content(f"{DIRECTORY}/identity").durable
+        )
         if incarnation.local.cluster_id.encode() not in identity:
             self.cluster.ghost.fail(
                 "D9", f"{incarnation} acknowledged entries before its identity was durable"
@@ -174,7 +194,7 @@ class EffectObserver:
             self.cluster.sometimes["adoption"] += 1
             self.cluster.sometimes["adoption of a configuration"] += changes_members
         elif changes_members and local.leads and self.cluster.on_configuration is not None:
-            self.cluster.on_configuration(incarnation.machine)
+            self.cluster.on_configuration(self.cluster.machines[incarnation.id])
 
     def _on_role(self, incarnation: MemberIncarnation, effect: effects.RoleChanged) -> None:
         self.cluster.sometimes[f"role {effect.role}"] += 1
@@ -182,7 +202,7 @@ class EffectObserver:
         self.cluster.trace.note(now, f"{incarnation} {effect.role} {effect.ballot} {effect.reason}")
         if effect.role is Role.MASTER:
             self.cluster.sometimes["mastership"] += 1
-            self.masterships.append((now, incarnation.machine.id))
+            self.masterships.append((now, incarnation.id))
             if effect.ballot in self._transfers:
                 self.cluster.sometimes["handed over"] += 1
         if effect.role is Role.REMOVED and incarnation.name not in self.cluster.ghost.removed:
@@ -194,7 +214,7 @@ class EffectObserver:
         recorder = self.cluster.recorder
         if recorder is None:
             return
-        machine_id = incarnation.machine.id
+        machine_id = incarnation.id
         recorder.say(
             f"{now:11.6f}  {machine_id}  {effect.role} in {effect.ballot}: {effect.reason}"
         )

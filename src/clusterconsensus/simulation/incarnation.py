@@ -5,7 +5,7 @@ A machine outlives its incarnations: after its disk is wiped, it runs a new one.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.replica_state import ReplicaState
@@ -14,12 +14,10 @@ from clusterconsensus.consensus.types import (
     Configuration,
     EntryKind,
     Incarnation,
+    member_id_of,
 )
 from clusterconsensus.simulation.checkers.durable_view import DurableView
 from clusterconsensus.simulation.checkers.invariants import decode_configuration
-
-if TYPE_CHECKING:
-    from clusterconsensus.simulation.machine import Machine
 
 DIRECTORY = "/data"
 """Each member's directory on its own disk."""
@@ -35,18 +33,25 @@ class Damage:
 
 
 class MemberIncarnation:
-    """One incarnation of a member: its durable state and, while it runs, its consensus core."""
+    """One incarnation of a member: its durable state and, while it runs, its consensus core.
 
-    def __init__(self, machine: Machine, name: Incarnation) -> None:
-        self.machine = machine
+    Arguments:
+        name: The incarnation's name.
+        newest_snapshot: Returns the sequence of the newest snapshot on its disk.
+    """
+
+    def __init__(self, name: Incarnation, newest_snapshot: Callable[[], int]) -> None:
         self.name = name
+        self.id = member_id_of(name)
+        """The id of its member, and of its machine."""
+        self._newest_snapshot = newest_snapshot
         self.replica: Replica | None = None
         self.durable_log = DurableView(DIRECTORY, name.partition("@")[2])
         self.belongs = False
         """Whether it has acknowledged an entry, so that its cluster id must be durable (D9)."""
 
     def __str__(self) -> str:
-        return self.machine.id
+        return self.id
 
     @property
     def is_up(self) -> bool:
@@ -67,7 +72,7 @@ class MemberIncarnation:
 
     @property
     def durable_snapshot(self) -> int:
-        return self.machine.snapshots.newest() if self.machine.life is self else 0
+        return self._newest_snapshot()
 
     @property
     def recovering(self) -> bool:

@@ -44,7 +44,7 @@ class Minority:
     def choose(self) -> None:
         """Choose as many voters as the cluster can spare. Call this before healing."""
         cluster = self._cluster
-        voters = [cluster.lives[name].machine for name in cluster.voters() if name in cluster.lives]
+        voters = [cluster.machine_of(name) for name in cluster.voters() if name in cluster.lives]
         self._rng.shuffle(voters)
         if self._rng.random() < 0.7:
             voters.sort(key=lambda machine: not cluster.leads(machine) and machine.runs)
