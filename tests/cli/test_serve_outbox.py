@@ -119,9 +119,12 @@ def test_thread_of_a_handler_does_not_prevent_a_successful_exit(handlers, tmp_pa
 
 
 @pytest.mark.slow
-def test_handlers_run_with_a_short_switch_interval_and_delay_no_exit(tmp_path):
-    with serving(tmp_path, "reporting") as member:
-        assert float(read_text(tmp_path / "notes")) == pytest.approx(0.0005, rel=0.01)
+@pytest.mark.parametrize(
+    ("handlers", "seconds"), [("reporting", 0.0005), ("reporting_in_many_threads", 0.001)]
+)
+def test_handlers_run_with_a_short_switch_interval_and_delay_no_exit(handlers, seconds, tmp_path):
+    with serving(tmp_path, handlers) as member:
+        assert float(read_text(tmp_path / "notes")) == pytest.approx(seconds, rel=0.01)
         member.terminate()
         assert member.wait(PATIENCE) == 0
         assert "timed out" not in member.logged()
