@@ -291,3 +291,11 @@ def test_suggested_command_keeps_the_directory_as_one_argument(name, tmp_path, c
 @pytest.mark.parametrize("data", [b"-----BEGIN X-----\\nAA", b"\x30\x82\1\0\x30\0\0\0"])
 def test_suggested_conversion_quotes_the_path(data):
     assert " 'my certs/a.pem'" in fault_in_content("my certs/a.pem", data, CERTIFICATE)
+
+
+def test_list_of_hosts_gives_a_name_for_each(tmp_path):
+    assert certs("authority", tmp_path) == 0
+    assert certs("member", tmp_path, "a", "--host", "db1,db2; db3", "--host", "db4") == 0
+    issued = x509.load_pem_x509_certificate((tmp_path / "member-a.pem").read_bytes())
+    names = issued.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert {"db1", "db2", "db3", "db4"} <= set(names.get_values_for_type(x509.DNSName))

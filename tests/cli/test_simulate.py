@@ -18,6 +18,7 @@ import pytest
 
 from clusterconsensus.cli import main, progress
 from clusterconsensus.cli.commands import simulate
+from clusterconsensus.cli.main import build_parser
 from clusterconsensus.simulation.faults.plan import FAULTS, Plan
 from clusterconsensus.simulation.runner import runner, seeds
 from clusterconsensus.simulation.runner.options import lost
@@ -299,3 +300,8 @@ def test_progress_bar_is_shown_on_a_terminal() -> None:
     assert "━━━" in written
     assert "3 seeds in " in written
     assert written.index("━━━") < written.index("3 seeds in ")
+
+
+def test_list_of_faults_may_have_semicolons_and_spaces():
+    parse = build_parser("simulate").parse_args
+    assert parse(["simulate", "--faults=crash; partition"]).faults == ("crash", "partition")

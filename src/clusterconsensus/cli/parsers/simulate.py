@@ -9,15 +9,16 @@ from clusterconsensus.cli.parsers.common import (
     add_command,
 )
 from clusterconsensus.command_line import values
+from clusterconsensus.config.values import items
 
 
 def _names(text: str) -> tuple[str, ...]:
-    """Parse comma-separated names; ``none`` is the empty list."""
-    return () if text == "none" else tuple(text.split(","))
+    """Parse a list of names; ``none`` is the empty list."""
+    return () if text == "none" else tuple(items(text) or [text])
 
 
 def _numbers(text: str) -> tuple[int, ...]:
-    """Parse comma-separated numbers; ``none`` is the empty list."""
+    """Parse a list of numbers; ``none`` is the empty list."""
     if not all(name.isdecimal() for name in _names(text)):
         raise argparse.ArgumentTypeError(f"must be numbers such as 2,5 or none, not {text!r}")
     return tuple(map(int, _names(text)))

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import math
+import shlex
 from operator import itemgetter
 
 from clusterconsensus.consensus.messages import FormTell
@@ -109,7 +110,7 @@ def lost_disk_advice(own: Member, other: Member, cluster_id: str, directory: str
         f"with another disk. Directory {directory} is new, empty or the wrong one. Start with the "
         f"original directory or, if it is lost, call replace_participant(Member({own.id!r}, "
         f"{own.address!r})) on a running member, or run `clusterconsensus member replace {own.id} "
-        f"{own.address}`"
+        f"{shlex.quote(own.address)}`"
     )
 
 
@@ -301,9 +302,10 @@ class Bootstrap:
             why = f"which has no entry for member {own.id!r}"
         return (
             logging.ERROR,
-            f"{fact}, {why}. To add it, run `clusterconsensus member add {own.id} {own.address}` "
-            f"on the host of {other.member.id}, or call add_participant(Member({own.id!r}, "
-            f"{own.address!r})) there, or join({other.member.address!r}) here",
+            f"{fact}, {why}. To add it, run `clusterconsensus member add {own.id} "
+            f"{shlex.quote(own.address)}` on the host of {other.member.id}, or call "
+            f"add_participant(Member({own.id!r}, {own.address!r})) there, or "
+            f"join({other.member.address!r}) here",
         )
 
     def _has_lost_first_entry(self, cluster_id: str) -> bool:

@@ -12,6 +12,7 @@ other cluster must know this member with another disk, and must be more than a s
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Callable
 
 from clusterconsensus.consensus.messages import Accept, FormAsk, FormTell, Message
@@ -114,8 +115,8 @@ class SplitGuard:
             f"to cluster {cluster_id}, which knows {own.id!r} with another disk. Start {own.id!r} "
             "on its original directory. If that is lost, start it on an empty directory with the "
             "list of all members, and run `clusterconsensus member replace "
-            f"{own.id} {own.address}`. To keep the new cluster instead, stop the other one and "
-            f"delete the file {SUPERSEDED!r} in the directory",
+            f"{own.id} {shlex.quote(own.address)}`. To keep the new cluster instead, stop the "
+            f"other one and delete the file {SUPERSEDED!r} in the directory",
             LONGEST_ERROR,
         )
 

@@ -12,6 +12,7 @@ import asyncio
 import errno
 import logging
 import os
+import shlex
 
 from clusterconsensus.consensus.quorum import majority_size
 from clusterconsensus.consensus.types import Incarnation, Member, Seat
@@ -270,7 +271,8 @@ class QuorumMonitor:
         if own_seat is not None and has_moved and not self._parts.expected:
             move_advice = (
                 f" This member has moved from {own_seat.address} to {self._member.address}: tell "
-                f"the others (clusterconsensus member move {own_seat.id} {self._member.address}), "
+                f"the others (clusterconsensus member move {own_seat.id} "
+                f"{shlex.quote(self._member.address)}), "
                 "or, if they have moved, too, start all with a list of the new addresses "
                 "(members=, --members)."
             )
