@@ -493,7 +493,7 @@ class Execution(ABC, Generic[TaskT]):
         if entry is not None and await self.records.acknowledge(record, revision, entry):
             if record.needs_report:
                 await self._close(record)
-        elif await self.records.finish(record, revision):  # with older members, or no entry
+        elif await self.records.finish(record, revision):  # it has no entry to acknowledge
             await self._close(record)
         else:
             return False
@@ -586,7 +586,7 @@ class Execution(ABC, Generic[TaskT]):
             entry_id = record.dead_letter or await records.entry_id(record.queue_name, id)
             entry_status = await records.done(queue.status(entry_id))
             if record.finished_at:
-                # A client of 0.9.0 requeues a task without reopening its record.
+                # In old data, a task may be requeued although its record was not reopened.
                 if record.dead_letter and entry_status in ("waiting", "taken"):
                     record = replace(record.reopened(), dead_letter=entry_id)
                 return record, revision
@@ -626,8 +626,8 @@ class Execution(ABC, Generic[TaskT]):
         free unique key, revisions)``. The new task may take that key only while the keys in
         ``revisions`` are unchanged.
 
-        Two keys are checked. The first is shared by all queues, and is preferred because version
-        0.9.0 knows no other. The second is specific to the queue, for when a task of another queue
+        Two keys are checked. The first is shared by all queues, and is preferred because old
+        data has no other. The second is specific to the queue, for when a task of another queue
         holds the first.
         """
         records = self.records
