@@ -8,6 +8,7 @@ from collections import Counter
 
 import aiohttp
 import pytest
+import sentry_sdk
 import structlog
 
 from clusterconsensus import Machine, Participant, query
@@ -54,18 +55,19 @@ def bind_field(user):
 
 
 @contextlib.asynccontextmanager
-async def mounted(tmp_path, log_in):
+async def mounted(tmp_path, log_in, kind=Mail):
     """Yield a member, and for each user an address whose middleware logs that user in."""
 
     def behind_middleware(user):
         async def app(scope, receive, send):
-            log_in(user)
-            await admin.app(scope, receive, send)
+            block = log_in(user)
+            with block if kind is Bank else contextlib.nullcontext():
+                await admin.app(scope, receive, send)
 
         return app
 
     async with contextlib.AsyncExitStack() as stack:
-        members = await stack.enter_async_context(cluster(tmp_path, "a", state=Mail()))
+        members = await stack.enter_async_context(cluster(tmp_path, "a", state=kind()))
         admin = await stack.enter_async_context(Admin(members["a"]))
         servers = [Listener(behind_middleware(x), "127.0.0.1:0", lifespan=False) for x in USERS]
         for server in servers:
@@ -279,5 +281,65 @@ def test_request_that_follows_a_users_request_lends_its_context_to_no_other_clie
             assert await anext(watch) == []
             await members["a"].call(Mail.send_to_all, "hello")
             assert await anext(watch) == ["hello bob"]
+
+    run(main())
+
+
+USER_BY_TASK = {}
+
+
+class Bank(Machine):
+    version: int = 0
+
+    def change(self) -> None:
+        self.version += 1
+
+    @query
+    def user_of_task(self) -> tuple[int, str | None]:
+        return self.version, USER_BY_TASK.get(asyncio.current_task())
+
+    @query
+    def user_of_sentry(self) -> tuple[int, str | None]:
+        RUNS["all"] += 1
+        event = sentry_sdk.get_isolation_scope().apply_to_event({}, {})
+        return self.version, event.get("user", {}).get("id")
+
+
+@contextlib.contextmanager
+def user_by_task(user):
+    USER_BY_TASK[asyncio.current_task()] = user
+    try:
+        yield
+    finally:
+        del USER_BY_TASK[asyncio.current_task()]
+
+
+@contextlib.contextmanager
+def user_in_sentry(user):
+    with sentry_sdk.isolation_scope() as scope:
+        scope.set_user({"id": user})
+        yield
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("log_in", "method"), [(user_by_task, Bank.user_of_task), (user_in_sentry, Bank.user_of_sentry)]
+)
+def test_shared_run_cannot_see_a_user_that_is_no_part_of_its_key(tmp_path, log_in, method):
+    async def main():
+        async with (
+            mounted(tmp_path, log_in, Bank) as (member, addresses),
+            Client(addresses[0], "shop", timeout=PATIENCE) as ada,
+            Client(addresses[1], "shop", timeout=PATIENCE) as bob,
+        ):
+            await member.call(Bank.change)  # the first call also opens a session
+            assert await ada.read(method) == (1, "ada")
+            watches = [ada.watch(method), bob.watch(method)]
+            assert [await anext(each) for each in watches] == [(1, None)] * 2
+            results = await waiting(member, *watches)
+            RUNS.clear()
+            await member.call(Bank.change)
+            assert await asyncio.gather(*results) == [(2, None)] * 2
+            assert RUNS["all"] == (log_in is user_in_sentry)
 
     run(main())

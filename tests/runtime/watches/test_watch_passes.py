@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from clusterconsensus import ReadFailedError
-from clusterconsensus.runtime.watches import watched_queries
+from clusterconsensus.runtime.watches import watch_budget, watched_queries
 from clusterconsensus.runtime.watches.watched_queries import WatchedQueries
 from clusterconsensus.runtime.watches.watchers import Waiter, Watchers, nothing
 from tests.support import virtual_time
@@ -676,3 +676,69 @@ async def test_no_query_and_no_request_starves_if_each_request_has_its_own_conte
         await asyncio.sleep(5)
     assert [tag for tag in range(81) if not member.runs["x", tag]] == []
     assert without_id.total() >= 10
+
+
+@pytest.mark.essential
+@with_member
+async def test_watches_with_a_heartbeat_get_results_in_turn(member):
+    async def follow(watch, seen):
+        while True:
+            seen += await heartbeats(watch, 1, 1)
+
+    copy = watched_queries.LocalQuery.copy
+
+    def slow_copy(query, result):
+        member.cpu_seconds += 0.031
+        return copy(query, result)
+
+    results = [[] for _ in range(40)]
+    member.tasks += [asyncio.create_task(follow(member.watch(get), seen)) for seen in results]
+    await asyncio.sleep(0.5)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(watched_queries.LocalQuery, "copy", slow_copy)
+        patch.setattr(watch_budget, "SLICE_SECONDS", 0)  # virtual time does not pass by itself
+        member.tasks.append(asyncio.create_task(change_constantly(member)))
+        await asyncio.sleep(25)  # the budget suffices for two rounds
+    counts = [len(seen) for seen in results]
+    assert min(counts) >= 2
+
+
+@pytest.mark.essential
+@with_member
+async def test_no_run_knows_the_task_of_a_caller(member):
+    users = {}
+    known = Counter()
+
+    loop = asyncio.get_running_loop()
+    create_plain_task = loop.create_task
+
+    def create_task(work, **options):
+        """Let a task inherit its parent's user, as a task factory can."""
+        task = create_plain_task(work, **options)
+        users[task] = users.get(asyncio.current_task())
+        return task
+
+    def statement(member):
+        known[users.get(asyncio.current_task())] += 1
+        if member.state.pop("is_unreadable", False):
+            raise ReadFailedError("the next run is outside a pass")
+        return member.state.get("x")
+
+    users[asyncio.current_task()] = "ada"
+    loop.create_task = create_task
+    member.round_trip_seconds = 0.4
+    member.tasks.append(asyncio.create_task(change_constantly(member)))
+    watch = member.watch(statement)
+    assert len(await heartbeats(watch, 0.6, 10)) >= 5  # some results are out of turn
+    await anext(watch)
+    member.change(is_unreadable=True)
+    await anext(watch)
+    assert list(known) == [None]
+
+
+@with_member
+async def test_cancelled_first_read_runs_no_query_later(member):
+    member.round_trip_seconds = 0.4
+    assert await heartbeats(member.watch(get), 0.1, 1) == []
+    await asyncio.sleep(1)
+    assert not member.runs

@@ -16,11 +16,11 @@ from clusterconsensus import calls
 from clusterconsensus.calls.watch import HOLD_SECONDS, MAX_POLLED_QUERIES, digest_of
 from clusterconsensus.errors import InvalidChangeError, OverloadedError
 from clusterconsensus.runtime.clients.client_access import ClientAccess
+from clusterconsensus.runtime.watches.query_context import context_key
 from clusterconsensus.runtime.watches.watched_queries import (
     Query,
     Result,
     WatchedQuery,
-    context_key,
     copy_of_error,
     is_error_of_query,
 )
@@ -113,8 +113,12 @@ class HeldReads:
 
     async def unless(self, call: calls.Read, known: str, room: Room) -> bytes:
         """Respond to a read once its body has another digest, or after a few seconds."""
-        query = self._query(_key_of(call), context_key())
-        query.bind()  # an invalid question is refused at once
+        key = _key_of(call)
+        query = self._query(key, context_key())
+        if query.digest is None:
+            # An invalid question is refused at once. The query must not keep these arguments,
+            # because their validators have run in the caller's task.
+            self._codec.bind(self._codec.question_of(key))
         limit = _TimeLimit(call.timeout_seconds, HOLD_SECONDS)
         waiter = Waiter([(query, known)], READ_SECONDS, holds=room is Room.PLENTY)
         found = await self._wait(waiter, call, limit, room)

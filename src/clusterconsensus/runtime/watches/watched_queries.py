@@ -6,7 +6,6 @@ import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from contextvars import copy_context
 from copy import copy, deepcopy
 from datetime import date, timedelta
 from decimal import Decimal
@@ -19,6 +18,7 @@ from clusterconsensus.calls.watch import digest_of
 from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.errors import ConsensusError, QueryError, Refusal
 from clusterconsensus.machine.methods.queries import with_arguments
+from clusterconsensus.runtime.watches.query_context import context_key, query_context
 
 MAX_KEPT_BYTES = 64 * 1024 * 1024
 """The encoded results that a member keeps. Of further ones, it keeps only the digest."""
@@ -50,7 +50,7 @@ class WatchedQuery(ABC):
     def __init__(self, size: int = 0) -> None:
         self.size = size
         """An estimate of its memory in bytes, without the result."""
-        self.context = copy_context()
+        self.context = query_context()
         """The context variables that all its watches have, with their ``decimal`` settings."""
         self.position = NEVER
         """The latest run saw the state at this position, or at a later one."""
@@ -198,14 +198,6 @@ def _function_key(function: Callable[..., object]) -> Hashable:
     if function.__closure__ or function.__defaults__ or function.__kwdefaults__:
         return function
     return function.__code__, id(function.__globals__)
-
-
-def context_key() -> Hashable:
-    """Return a key for the current context variables, which a query may read like arguments.
-
-    The query's ``context`` keeps their values alive, so no ``id`` is reused.
-    """
-    return frozenset((variable, id(value)) for variable, value in copy_context().items())
 
 
 def _argument_key(value: object) -> Hashable:

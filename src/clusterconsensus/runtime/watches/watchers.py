@@ -13,13 +13,19 @@ because only a read compares the local copy with the master's (V1).
 Watches share a query only if their context variables are the same. With a request id, each request
 of a client therefore has new queries. Those have no age by which to order them, so their order is
 random: a request may end before its turn does, and any fixed order would starve the last ones.
+
+Other watches may receive the result of any run, so no query runs in a caller's task, by which an
+application may know its user.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+from asyncio import Task  # the original class, even after nest_asyncio has replaced it
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextvars import Context
+from operator import attrgetter
 from random import Random
 from typing import Any, TypeVar
 
@@ -53,6 +59,8 @@ TURN_BYTES = 1024 * 1024
 CHECK_SHARE = 0.2
 """The fraction of ``HOLD_SECONDS`` that the periodic barrier of local watches may take."""
 
+_LOCAL = {"consistency": "local"}
+
 
 class Waiter:
     """A wait for one of several queries to have another result.
@@ -63,7 +71,7 @@ class Waiter:
         holds: Whether to wait for a change. Otherwise the wait ends once its queries are checked.
     """
 
-    __slots__ = ("found", "holds", "known", "wake_seconds", "woken")
+    __slots__ = ("found", "holds", "known", "since", "wake_seconds", "woken")
 
     def __init__(
         self, known: Sequence[tuple[WatchedQuery, str]], wake_seconds: float, *, holds: bool = True
@@ -74,6 +82,8 @@ class Waiter:
         self.found: dict[int, Result | Exception] = {}
         """New results and errors by their index in ``known``. Other waiters get the same errors."""
         self.woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.since = self.woken.get_loop().time()
+        """When its watch began to wait for this result, perhaps in a wait that was cancelled."""
 
     def wake(self) -> None:
         """End the wait. Idempotent."""
@@ -125,23 +135,27 @@ class Watchers:
         # If a wait was cancelled after its turn, the caller's timeout may be too short for two
         # barriers. The next result is then computed out of turn.
         has_missed = False
+        since = math.inf  # a cancelled wait keeps its place, or heartbeats could starve a watch
 
         async def read(known: str) -> tuple[str, AnswerT] | None:
-            nonlocal own_query, has_raised, has_missed
+            nonlocal own_query, has_raised, has_missed, since
             self.serving()  # only the member's event loop may use ``queries``
             query = own_query or self.queries.local(function, arguments, named)
             waiter = Waiter([(query, known)], LOCAL_WAKE_SECONDS)
+            waiter.since = min(waiter.since, since)
+            since = math.inf
             result: Result | None
             try:
                 if has_missed:
                     has_missed = False
-                    result = await self._out_of_turn(query, timeout)
+                    result = await _start(self._out_of_turn(query, timeout), query.context.copy())
                 elif known or has_raised:
                     result = await self._next_locally(query, waiter, timeout)
                 else:
-                    result = query.copy(await self.run(query, timeout=timeout))
+                    result = await self.run(query, timeout=timeout)
             except asyncio.CancelledError:
                 has_missed = bool(waiter.found)
+                since = waiter.since
                 raise
             except Exception as error:
                 if is_error_of_query(error):
@@ -179,7 +193,7 @@ class Watchers:
             return found
         if is_error_of_query(found):
             raise copy_of_error(found)
-        return query.copy(await self.run(query, timeout=timeout))  # the member may have recovered
+        return await self.run(query, timeout=timeout)  # the member may have recovered
 
     async def _out_of_turn(self, query: LocalQuery, timeout: float | None) -> Result:
         """Return a copy of the result right after one barrier, as a read does."""
@@ -189,18 +203,22 @@ class Watchers:
         began = cpu_seconds()
         try:
             kept = query.kept_since(position_of(driver))
-            return query.copy(kept or await self.run(query, consistency="local"))
+            return query.copy(kept or await self._run(query, _LOCAL))
         finally:
             self._unpaid_seconds += cpu_seconds() - began
 
     def run(self, query: WatchedQuery, **options: object) -> Awaitable[Result]:
-        """Make an ordinary read with these options. Its result may refer to the state.
+        """Make an ordinary read with these options. It has a task of its own.
 
-        It runs in the query's context instead of the caller's, because other watches get it too.
+        Cancelling the caller cancels that task.
         """
-        return in_context(query.context.copy(), self._run(query, options))
+        return _start(self._run_and_copy(query, options), query.context.copy())
+
+    async def _run_and_copy(self, query: WatchedQuery, options: Mapping[str, object]) -> Result:
+        return query.copy(await self._run(query, options))
 
     async def _run(self, query: WatchedQuery, options: Mapping[str, object]) -> Result:
+        """Make a read in the current task and context. Its result may refer to the state."""
         position = position_of(self.serving())
         result = query.result_of(await self._read(query.bind(), **options))
         self.queries.record(query, result, position)
@@ -214,9 +232,8 @@ class Watchers:
         self._count += len(waiter.known)
         self._has_work.set()
         try:
-            # An eager task would end at once if it found no waiter.
             if self._passes is None:
-                self._passes = _start(self._make_passes(driver))
+                self._passes = _start(self._make_passes(driver), Context())
             self._start_upkeep()
             await waiter.woken
         finally:
@@ -326,7 +343,9 @@ class Watchers:
                 waiter.found[index] = failed[query]
                 continue
             try:
-                result = query.kept_since(position) or await self.run(query, consistency="local")
+                result = query.kept_since(position)
+                if result is None:
+                    result = await in_context(query.context.copy(), self._run(query, _LOCAL))
                 if result.digest != known:
                     waiter.found[index] = query.copy(result)
                     size += result.size
@@ -342,7 +361,7 @@ class Watchers:
 
     def _start_upkeep(self) -> None:
         if self._upkeep is None and not self._is_closed:
-            self._upkeep = _start(self._keep_up())
+            self._upkeep = _start(self._keep_up(), Context())
 
     async def _keep_up(self) -> None:
         """Forget the queries of clients that have left, and notice a lost majority."""
@@ -369,13 +388,13 @@ class Watchers:
 
 
 def _in_order(waiters: Iterable[Waiter], chance: Random) -> list[Waiter]:
-    """Return waiters by their rank. Those with new queries are shuffled, and go first or last."""
+    """Return waiters by rank and age. Those with new queries are shuffled, and go first or last."""
     ranks = {waiter: waiter.rank() for waiter in waiters}
     new = [waiter for waiter, rank in ranks.items() if rank == (True, NEVER)]
     for waiter in new:
         del ranks[waiter]
     chance.shuffle(new)
-    ranked = sorted(ranks, key=ranks.__getitem__)
+    ranked = sorted(sorted(ranks, key=attrgetter("since")), key=ranks.__getitem__)
     return new + ranked if new and ranked and chance.random() < 0.5 else ranked + new
 
 
@@ -393,6 +412,6 @@ def nothing(state: object) -> None:
     """Read nothing; the query of a barrier."""
 
 
-def _start(work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-    # An older task factory does not accept the argument ``context``.
-    return Context().run(asyncio.create_task, work, name="watches")
+def _start(work: Coroutine[None, None, AnswerT], context: Context) -> Task[AnswerT]:
+    """Start a task without the loop's task factory, which may pass on the caller's user."""
+    return Task(work, name="watches", context=context)
