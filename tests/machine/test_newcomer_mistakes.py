@@ -360,7 +360,7 @@ MISTAKES = [
     ),
     row(
         "changing the result of read",
-        Undetected("result-of-read"),
+        Works(items=[]),
         act=change_result_of_read,
         attributes=ITEMS,
     ),

@@ -6,7 +6,7 @@ import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from copy import copy, deepcopy
+from copy import copy
 from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -18,6 +18,7 @@ from clusterconsensus.calls.watch import digest_of
 from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.errors import ConsensusError, QueryError, Refusal
 from clusterconsensus.machine.methods.queries import with_arguments
+from clusterconsensus.machine.protection.result_copy import borrowing, copy_of_result
 from clusterconsensus.runtime.watches.query_context import context_key, query_context
 
 MAX_KEPT_BYTES = 64 * 1024 * 1024
@@ -103,7 +104,7 @@ class LocalQuery(WatchedQuery):
         return Result(digest_of(encoded), answer, len(encoded))
 
     def copy(self, result: Result) -> Result:
-        return Result(result.digest, deepcopy(result.value), result.size)
+        return Result(result.digest, copy_of_result(result.value), result.size)
 
     def is_worth_keeping(self) -> bool:
         return self.waiting > 1
@@ -130,7 +131,7 @@ class WatchedQueries:
         key = (_function_key(function), context_key(), tuple(named), *values)
         found = self.by_key.get(key)
         if not isinstance(found, LocalQuery):
-            found = LocalQuery(with_arguments(function, arguments, named))
+            found = LocalQuery(borrowing(with_arguments(function, arguments, named)))
             self.by_key[key] = found
         return found
 

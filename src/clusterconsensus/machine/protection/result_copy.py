@@ -1,0 +1,283 @@
+"""Copies the result of a query, so that it has nothing mutable in common with the state.
+
+``deepcopy`` would not do: it raises for views and generators, copies the caller's own objects, such
+as a file, and is many times as slow for records.
+
+A container or record is first copied shallowly, and its parts are replaced later. So the depth of a
+value is not limited, and shared parts and cycles are kept.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterator
+from copy import copy, deepcopy
+from datetime import datetime
+from enum import Enum
+from functools import lru_cache, partial
+from types import FunctionType, MappingProxyType, MemberDescriptorType, SimpleNamespace
+from typing import Any, TypeVar, cast
+
+from msgspec import Struct
+from msgspec.structs import astuple, force_setattr
+
+from clusterconsensus.codec.models import is_text_type
+from clusterconsensus.codec.nesting import SIMPLE, TEXTS, is_flat
+from clusterconsensus.codec.records import is_model, is_record
+from clusterconsensus.machine.base import Machine, attributes_of
+from clusterconsensus.machine.fields import types_in
+
+T = TypeVar("T")
+
+SCALARS = SIMPLE | {datetime, *TEXTS}
+"""The common types that need no copy."""
+
+_BORROWS = "_clusterconsensus_borrows"
+_ITERATOR_MODULES = ("builtins", "collections", "_collections", "itertools")
+"""Their iterators would read the state later, perhaps in another thread. A file would not."""
+_ENDLESS = (itertools.count, itertools.cycle, itertools.repeat)
+
+_are_scalars = SCALARS.issuperset
+
+
+def borrowing(query: T) -> T:
+    """Mark a query whose caller encodes or copies the result before the state can change."""
+    setattr(query, _BORROWS, True)
+    return query
+
+
+def is_borrowing(query: object) -> bool:
+    """Return whether ``borrowing`` has marked a query."""
+    return hasattr(query, _BORROWS)
+
+
+def copy_of_result(value: T, machine: Machine | None = None) -> T:
+    """Return a copy of the containers, records, views and iterators in a value.
+
+    An object of another class is copied only if the annotations of ``machine`` name that class,
+    because it is otherwise the caller's own. Without a machine, every object is copied.
+    """
+    if (flat := _copy_if_flat(value)) is not None:
+        return cast(T, flat)
+    copier = _Copier(machine)
+    result: T = copier.copy(value)
+    while copier.pending:
+        copier.pending.pop()()
+    return result
+
+
+def _copy_if_flat(value: Any) -> object:
+    """Copy a usual small result, which holds only scalars, or return None. This is a shortcut."""
+    kind: Any = type(value)
+    if kind in SCALARS:
+        return value
+    if kind is list or kind is dict:
+        return value.copy() if is_flat(value) else None
+    if _has_only_dict(kind) and _are_scalars(map(type, value.__dict__.values())):
+        made = object.__new__(kind)
+        made.__dict__.update(value.__dict__)
+        return made
+    return None
+
+
+class _Copier:
+    """The progress of one copy."""
+
+    __slots__ = ("_copies", "_machine", "_originals", "pending")
+
+    def __init__(self, machine: Machine | None) -> None:
+        self._machine = machine
+        self._copies: dict[int, Any] = {}
+        """By the id of the original."""
+        self._originals: list[object] = []
+        """Keeps those ids in use, although an iterator may yield temporary objects."""
+        self.pending: list[Callable[[], None]] = []
+        """The steps that replace the parts of the shallow copies."""
+
+    def copy(self, value: Any) -> Any:
+        kind: Any = type(value)
+        if kind in SCALARS:
+            return value
+        made = self._copies.get(id(value))
+        if made is None:
+            made = _method_for(kind)(self, value)
+            self._copies[id(value)] = made
+            self._originals.append(value)
+        return made
+
+    # -- containers
+
+    def keep(self, value: Any) -> Any:
+        return value
+
+    def copy_sequence(self, value: Any) -> Any:
+        made = value.copy()
+        if not _are_scalars(map(type, made)):
+            self.pending.append(partial(self._replace_items, made))
+        return made
+
+    def _replace_items(self, made: Any) -> None:
+        items = list(map(self.copy, made))
+        made.clear()
+        made.extend(items)
+
+    def copy_dict(self, value: Any) -> Any:
+        made = value.copy()
+        if not _are_scalars(map(type, value)):
+            made.clear()
+            for key, part in value.items():
+                made[self.copy(key)] = part
+        self._schedule_values(made)
+        return made
+
+    def _schedule_values(self, made: dict[Any, Any]) -> None:
+        if not _are_scalars(map(type, made.values())):
+            self.pending.append(partial(self._replace_values, made))
+
+    def _replace_values(self, made: dict[Any, Any]) -> None:
+        for key, part in made.items():
+            if type(part) not in SCALARS:
+                made[key] = self.copy(part)
+
+    def copy_set(self, value: Any) -> Any:
+        has_only_scalars = _are_scalars(map(type, value))
+        return value.copy() if has_only_scalars else type(value)(map(self.copy, value))
+
+    def copy_tuple(self, value: Any) -> Any:
+        has_only_scalars = _are_scalars(map(type, value))
+        return value if has_only_scalars else tuple.__new__(type(value), map(self.copy, value))
+
+    # -- records
+
+    def copy_record(self, value: Any) -> Any:
+        """Copy a record's storage, which runs none of its code."""
+        kind: Any = type(value)
+        made = object.__new__(kind)
+        if (fields := getattr(value, "__dict__", None)) is not None:
+            made.__dict__.update(fields)
+            self._schedule_values(made.__dict__)
+        for slot in _slots_of(kind):
+            try:
+                part = slot.__get__(value)
+            except AttributeError:  # it is unset
+                continue
+            slot.__set__(made, part)  # a key needs its hash at once
+            if type(part) not in SCALARS:
+                self.pending.append(partial(self._replace_slot, slot, made))
+        return made
+
+    def _replace_slot(self, slot: MemberDescriptorType, made: Any) -> None:
+        slot.__set__(made, self.copy(slot.__get__(made)))
+
+    def copy_struct(self, value: Any) -> Any:
+        made = copy(value)
+        if not _are_scalars(map(type, astuple(made))):
+            self.pending.append(partial(self._replace_fields, made))
+        return made
+
+    def _replace_fields(self, made: Struct) -> None:
+        for name, part in zip(made.__struct_fields__, astuple(made), strict=True):
+            force_setattr(made, name, self.copy(part))
+
+    def copy_attributes(self, value: Any) -> Any:
+        made = copy(value)
+        self._schedule_values(vars(made))
+        return made
+
+    # -- lazy objects, which a query may return although no state holds them
+
+    def copy_iterator(self, value: Iterator[Any]) -> Any:
+        items = list(map(self.copy, value))
+        return (item for item in items)
+
+    def copy_keys(self, value: Any) -> Any:
+        return dict.fromkeys(map(self.copy, value)).keys()
+
+    def copy_values(self, value: Any) -> Any:
+        return self.copy_dict(dict(enumerate(value))).values()
+
+    def copy_items(self, value: Any) -> Any:
+        return self.copy_dict(dict(value)).items()
+
+    def copy_proxy(self, value: Any) -> Any:
+        return MappingProxyType(self.copy_dict(dict(value)))
+
+    def copy_memory(self, value: Any) -> Any:
+        return memoryview(value.tobytes()) if type(value.obj) is bytearray else value
+
+    # -- other objects
+
+    def copy_deeply(self, value: Any) -> Any:
+        return deepcopy(value)
+
+    def copy_if_declared(self, value: Any) -> Any:
+        if self._machine is None:
+            return self.copy_deeply(value)
+        kind: Any = type(self._machine)
+        if _declared_classes(kind).isdisjoint(type(value).__mro__):
+            return value
+        try:
+            return self.copy_deeply(value)
+        except Exception:  # it is more than data, such as an object with a lock
+            return value
+
+
+_Method = Callable[[_Copier, Any], Any]
+
+_METHODS: dict[type, _Method] = {
+    **dict.fromkeys((list, deque), _Copier.copy_sequence),
+    **dict.fromkeys((dict, OrderedDict, defaultdict, Counter), _Copier.copy_dict),
+    **dict.fromkeys((set, frozenset), _Copier.copy_set),
+    **dict.fromkeys((type({}.keys()), type(OrderedDict().keys())), _Copier.copy_keys),
+    **dict.fromkeys((type({}.values()), type(OrderedDict().values())), _Copier.copy_values),
+    **dict.fromkeys((type({}.items()), type(OrderedDict().items())), _Copier.copy_items),
+    **dict.fromkeys(_ENDLESS, _Copier.keep),
+    tuple: _Copier.copy_tuple,
+    bytearray: _Copier.copy_deeply,
+    memoryview: _Copier.copy_memory,
+    MappingProxyType: _Copier.copy_proxy,
+    SimpleNamespace: _Copier.copy_attributes,
+}
+
+
+@lru_cache(maxsize=1024)
+def _method_for(kind: Any) -> _Method:
+    if kind in _METHODS:
+        return _METHODS[kind]
+    if issubclass(kind, Enum) or is_text_type(kind):
+        return _Copier.keep
+    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        return _Copier.copy_tuple
+    if issubclass(kind, Iterator) and kind.__module__ in _ITERATOR_MODULES:
+        return _Copier.copy_iterator
+    if issubclass(kind, Machine):
+        return _Copier.copy_attributes
+    # SQLAlchemy tracks a mapped dataclass by its identity, so a copy could not be saved.
+    if not is_record(kind) or hasattr(kind, "__mapper__"):
+        return _Copier.copy_if_declared
+    has_own_copy = type(getattr(kind, "__deepcopy__", None)) is FunctionType and not is_model(kind)
+    if has_own_copy:
+        return _Copier.copy_deeply
+    if issubclass(kind, Struct):
+        return _Copier.copy_struct
+    return _Copier.copy_record if kind.__new__ is object.__new__ else _Copier.copy_deeply
+
+
+@lru_cache(maxsize=1024)
+def _slots_of(kind: Any) -> tuple[MemberDescriptorType, ...]:
+    members = (member for base in kind.__mro__ for member in vars(base).values())
+    return tuple(member for member in members if type(member) is MemberDescriptorType)
+
+
+@lru_cache(maxsize=1024)
+def _has_only_dict(kind: Any) -> bool:
+    """Return whether a class is a record that stores all its fields in ``__dict__``."""
+    is_plain = _method_for(kind) is _Copier.copy_record and not _slots_of(kind)
+    return is_plain and kind.__dictoffset__ != 0
+
+
+@lru_cache(maxsize=1024)
+def _declared_classes(kind: Any) -> frozenset[type]:
+    declared = types_in(*attributes_of(kind).annotations.values(), with_bounds=True)
+    return frozenset(each for each in declared if isinstance(each, type)) - {object}
