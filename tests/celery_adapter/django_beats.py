@@ -16,7 +16,6 @@ from django.db.models.signals import post_save
 from django.test import override_settings
 from freezegun import freeze_time
 
-from clusterconsensus.celery.beat import Scheduler
 from clusterconsensus.celery.stores import access_for
 from clusterconsensus.store.model.operations import SetQuota
 from clusterconsensus.sync.wrapper import bridge_of, wrapped
@@ -519,7 +518,7 @@ def test_beats_with_outages_send_and_save_the_same_as_the_stock_scheduler(projec
     assert any(sent for _, sent, _ in ours)
 
 
-# -- beats of 0.10.0
+# -- the data that beats of 0.10.0 have left
 
 
 @pytest.mark.parametrize("is_configured", [False, True])
@@ -537,46 +536,6 @@ def test_unsaved_last_run_of_an_old_beat_survives(
     new = project.start()
     assert [project.run(seconds, new) for seconds in (130, 179, 180)] == [[], [], ["a"]]
     assert rows.get().total_run_count == 3
-
-
-def test_old_and_new_beats_send_each_tick_once(project, old_scheduler):
-    rng = random.Random(1)
-    save("a", **every(60))
-    beats = [project.start(old_scheduler), project.start()]
-    for seconds in range(60, 600, 60):
-        project.move_to(seconds - 10)
-        save("b", enabled=True, **once(seconds))
-        assert project.run(seconds, *rng.sample(beats, 2)) == ["a", "b"]
-        beats[0].sync()
-        assert project.run(seconds + 10, *beats) == []
-
-
-@pytest.mark.usefixtures("old_scheduler")
-def test_old_and_new_beats_without_django_send_each_tick_once(project, release):
-    project.app.conf.beat_schedule = MINUTELY
-    beats = [release[1].Scheduler(project.app), Scheduler(project.app)]
-    for seconds in 60, 120, 180:
-        assert project.run(seconds, *beats) == ["a"]
-        beats.reverse()
-
-
-@pytest.mark.parametrize("schedule", [once, every])
-def test_old_beat_leaves_a_claimed_row_to_the_new_one(project, old_scheduler, schedule):
-    save("a", **schedule(60))
-    old, new = project.start(old_scheduler), project.start()
-    with failing("UPDATE"):
-        project.run(60, new)
-    assert project.run(61, old) == []
-    assert project.run(62, new, old) == ["a"]
-
-
-def test_beat_that_loses_its_claim_to_an_old_one_sends_nothing(project, old_scheduler):
-    save("a", **every(60))
-    old, new = project.start(old_scheduler), project.start()
-    old.sync = Mock()
-    project.move_to(60)
-    project.tick_with_outage(new, "claim", old.tick)
-    assert project.run(61, new, old) == ["a"]
 
 
 def test_one_off_task_that_an_old_beat_has_sent_is_only_disabled(project, old_scheduler):

@@ -68,8 +68,3 @@ def test_golden_frames_are_decoded() -> None:
         assert (channel, decode_control(content)) == (CONTROL, message)
     for name, frame in MESSAGES.items():
         assert read(lines[name]) == [frame]
-
-
-def test_acceptance_of_earlier_releases_is_decoded() -> None:
-    ((_, content),) = read(bytes.fromhex("0000000b826d09880000000092a8616363657074656401"))
-    assert decode_control(content) == Accepted(1, "")

@@ -4,14 +4,13 @@ import asyncio
 import socket
 from contextlib import AsyncExitStack
 
-import msgspec
 import pytest
 
 from clusterconsensus import TcpTransport
 from clusterconsensus.consensus.messages import Identify
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.runtime.monitors import quorum_monitor
-from clusterconsensus.transport import envelope, frames, peer
+from clusterconsensus.transport import envelope, peer
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.resolver import RESOLVER
@@ -128,14 +127,6 @@ def test_former_member_at_a_shared_address_disturbs_its_successor_rarely(names, 
             assert at_new.lost == []
 
     run(main())
-
-
-def test_earlier_releases_can_read_the_acceptance_of_a_channel():
-    class Earlier(msgspec.Struct, array_like=True, tag="accepted"):
-        channel: int
-
-    encoded = msgspec.msgpack.encode(frames.Accepted(7, "b"))
-    assert msgspec.msgpack.decode(encoded, type=Earlier) == Earlier(7)
 
 
 @pytest.mark.slow
