@@ -9,7 +9,7 @@ import sqlite3
 
 import django
 from django.conf import settings
-from django.db import connection, models
+from django.db import connection, connections, models
 from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
@@ -39,7 +39,9 @@ settings.configure(
             "ENGINE": "django.db.backends.sqlite3",
             "NAME": PATH,
             "OPTIONS": OPTIONS | {"transaction_mode": "IMMEDIATE"},
-        }
+        },
+        # It is only read, by the async ORM, which keeps its one connection.
+        "risks": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{PATH}.risks"},
     },
     LOGGING_CONFIG=None,
 )
@@ -53,6 +55,20 @@ class Booking(models.Model):
     class Meta:
         app_label = "shop"
         db_table = "bookings"
+
+
+class StolenCard(models.Model):
+    number = models.TextField()
+
+    class Meta:
+        app_label = "shop"
+
+
+class Embargo(models.Model):
+    """Its table exists only where a shop has bought that list."""
+
+    class Meta:
+        app_label = "shop"
 
 
 engine = create_engine(
@@ -75,3 +91,6 @@ if __name__ == "__main__":
     Base.metadata.create_all(engine)
     with connection.schema_editor() as editor:
         editor.create_model(Booking)
+    with connections["risks"].schema_editor() as editor:
+        editor.create_model(StolenCard)
+    StolenCard.objects.using("risks").bulk_create(StolenCard(number=str(n)) for n in range(20))

@@ -7,12 +7,7 @@ import os
 import sentry_sdk
 import structlog
 from sentry_sdk.integrations.asyncio import AsyncioIntegration
-from sentry_sdk.integrations.django import DjangoIntegration
-from sentry_sdk.integrations.fastapi import FastApiIntegration
-from sentry_sdk.integrations.httpx import HttpxIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
-from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
-from sentry_sdk.integrations.starlette import StarletteIntegration
 from sentry_sdk.transport import Transport
 
 
@@ -58,14 +53,6 @@ def set_up() -> None:
         transport=FileTransport(),
         release="shop",
         before_send=without_customers_data,
-        auto_enabling_integrations=False,  # it would import each library that is installed
-        integrations=[
-            AsyncioIntegration(),
-            DjangoIntegration(),
-            FastApiIntegration(),
-            HttpxIntegration(),
-            LoggingIntegration(event_level=logging.ERROR),
-            SqlalchemyIntegration(),
-            StarletteIntegration(),
-        ],
+        # These are added to the default ones, and to those of all installed libraries.
+        integrations=[AsyncioIntegration(), LoggingIntegration(event_level=logging.ERROR)],
     )
