@@ -5,7 +5,6 @@ import dataclasses
 import functools
 import inspect
 import threading
-import time
 
 import pytest
 
@@ -70,24 +69,23 @@ def test_decorator_may_supply_an_argument(function):
 
 
 @pytest.mark.essential
-def test_each_attempt_of_a_burst_has_a_new_thread_that_starts_before_any_works():
+def test_each_attempt_of_a_burst_has_a_new_thread_that_works_before_the_next_starts():
     local = threading.local()
-    started = []
+    has_worked = threading.Semaphore()
 
     def charge(key, item):
         is_new = not vars(local)
         local.key = key
-        return is_new, len(started)
+        has_worked.release()
+        return is_new
 
     async def attempt(key):
-        started.append(key)
-        time.sleep(0.002)  # noqa: ASYNC251  # lets the earlier threads run
+        assert has_worked.acquire(timeout=PATIENCE)
         return await perform(OutboxHandler(Shop.charged, charge), key, 1)
 
     async def main():
         for _ in range(2):
-            started.clear()
-            assert await asyncio.gather(*map(attempt, range(4))) == [(True, 4)] * 4
+            assert await asyncio.gather(*map(attempt, range(4))) == [True] * 4
 
     asyncio.run(main())
 

@@ -127,10 +127,8 @@ async def _call_in_thread(
     # An error travels as a value, because a future cannot carry every exception.
     future: Future[tuple[object, BaseException | None]] = Future()
     future.set_running_or_notify_cancel()
-    may_begin = threading.Event()
 
     def run() -> None:
-        may_begin.wait()
         try:
             try:
                 with caches:
@@ -143,14 +141,9 @@ async def _call_in_thread(
             future.set_result((result, None))
 
     name = f"outbox {handler.method.__name__}"
-    # The context is that of this attempt alone, and has its scope for Sentry.
+    # The context is that of this attempt alone, and has its scope for Sentry. A start takes long
+    # while other functions compute, which limits how many of a burst compete with the event loop.
     threading.Thread(target=copy_context().run, args=[run], name=name, daemon=True).start()
-    try:
-        # The other threads of a burst start first. Each start blocks the event loop until the new
-        # thread has run, which takes long once several functions compute.
-        await asyncio.sleep(0)
-    finally:
-        may_begin.set()
     result, error = await asyncio.wrap_future(future)
     if isinstance(error, Exception):
         raise error
