@@ -1,5 +1,6 @@
 """Every member checks the records of a result, so that check must be quick and exact."""
 
+import math
 from collections import deque
 from dataclasses import dataclass
 from enum import Enum
@@ -10,6 +11,7 @@ import pytest
 from pydantic import BaseModel
 
 from clusterconsensus.codec import nesting
+from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.codec.same_classes import has_same_classes
 from clusterconsensus.machine.methods import method
 from tests.machine.test_round_trip import receive
@@ -91,3 +93,22 @@ def test_types_in_further_records_are_found_without_a_call_for_each(monkeypatch)
     monkeypatch.setattr(nesting, "parts_of", lambda part: seen.append(part) or parts_of(part))
     assert nesting.kinds_in([*[Box(None)] * 50, Box(Line(1))]) == {Box, Line}
     assert len(seen) == 2
+
+
+@dataclass
+class Reading:
+    value: object = 7
+
+
+def without_stored_field():
+    return Reading.__new__(Reading)
+
+
+@pytest.mark.parametrize(
+    "last", [Reading(1.5), Reading(-math.nan), Reading({8, 1}), without_stored_field(), Line(1)]
+)
+@pytest.mark.parametrize("wrap", [list, lambda items: dict(enumerate(items))])
+def test_many_records_have_the_bytes_of_their_separate_encodings(last, wrap):
+    items = [*[Reading(1)] * 20, last]
+    separate = [msgspec.Raw(encode_canonical(each)) for each in items]
+    assert encode_canonical(wrap(items)) == msgspec.msgpack.encode(wrap(separate))
