@@ -119,6 +119,23 @@ def test_overdue_tick_excludes_later_ticks_of_all_runners(jobs, release, caplog)
     assert runs[:2] == [False, True]
 
 
+@pytest.mark.slow
+def test_tick_that_a_stop_interrupts_is_not_repeated(jobs, release):
+    jobs, ticks = Jobs(jobs.store, grace=0), []
+
+    @jobs.schedule("salaries", every=0.05, ttl=1)
+    def pay(tick):
+        ticks.append(tick.time)
+        release.wait(PATIENCE)
+
+    with jobs:
+        until(lambda: ticks)
+    release.set()
+    with jobs:
+        until(lambda: len(ticks) > 2)
+    assert ticks == sorted(set(ticks))
+
+
 def test_async_task_in_a_thread_is_cancelled_at_its_limit(jobs):
     @jobs.task(time_limit=LIMIT, max_tries=1)
     async def sleep():

@@ -303,7 +303,7 @@ def test_job_beyond_a_limit_that_does_not_stop_it_keeps_its_process_for_the_grac
     until(lambda: site.lines("quick"))
     assert pids(site, "quick") != [pid]
     assert not is_alive(pid)
-    assert site.logged("so its process takes no other job")
+    assert site.logged("is overdue: the job exceeded its time limit")
 
 
 TASKS = """
