@@ -6,6 +6,7 @@ import random
 from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
+from importlib import import_module
 from unittest.mock import Mock, patch
 
 import msgspec
@@ -47,6 +48,7 @@ def release(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def clock():
+    import_module("clusterconsensus.celery.beat")  # its structs need the real class ``datetime``
     # msgspec encodes no subclass of datetime, such as freezegun's.
     encode = partial(msgspec.json.encode, enc_hook=lambda time: time.isoformat())
     with freeze_time(START) as frozen, patch("msgspec.json.encode", encode):
