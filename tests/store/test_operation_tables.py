@@ -62,7 +62,7 @@ OPERATIONS = {
     "RevokeLease": Row("revoke id renewals granted", "submit", 2, "LeaseResult"),
     "Announce": Row("announce member addresses", MEMBERS_ONLY, 2, "Done"),
     "CheckpointLeases": Row(
-        "checkpoint ages clock_ms follows spare_after_ms", MEMBERS_ONLY, 4, "Done"
+        "checkpoint ages clock_ms follows spare_after_ms key_clock", MEMBERS_ONLY, 4, "Done"
     ),
     "SetQuota": Row("quota size_bytes", "admin", 4, "Done"),
     "Add": Row("add key amount lease ttl", "read submit", 4, "AddResult"),

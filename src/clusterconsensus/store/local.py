@@ -28,9 +28,11 @@ from clusterconsensus.store.caller.arguments import request_timeout
 from clusterconsensus.store.member.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.member.inspector import Inspector
 from clusterconsensus.store.member.pacing import ReadPacer, wait_for_reader
+from clusterconsensus.store.member.restart_gate import depend_on_keys
 from clusterconsensus.store.member.service import StoreService
 from clusterconsensus.store.member.staleness import BoundedStalenessWatch
 from clusterconsensus.store.member.state import StoreState
+from clusterconsensus.store.member.time_of_day import time_of_day
 from clusterconsensus.store.member.watch import Watch
 from clusterconsensus.store.model.codec import StoreCodec
 from clusterconsensus.store.model.errors import BatchLimitError, refusal
@@ -86,6 +88,7 @@ class StoreOnParticipant(BaseStore):
         super().__init__()
         self.participant = participant
         self.state = state
+        state.may_have_expired_keys = True
         self._reads = ReadPacer(participant, state)
         # Let the participant answer the admin listener's listings and external clients' requests.
         participant.client_access.listings = Inspector(
@@ -103,6 +106,7 @@ class StoreOnParticipant(BaseStore):
             clock=lambda: clock() + clock_waits.skipped,
             retention=window or HistoryRetention(),
             quota_bytes=quota_bytes,
+            time_of_day=lambda: time_of_day(participant.client_access.driver()),
         )
         self._running: list[asyncio.Task[None]] = []
         """The background tasks that ``start`` has created."""
@@ -132,6 +136,8 @@ class StoreOnParticipant(BaseStore):
             "clusterconsensus.sync.Store, whose calls may come from any thread",
         )
         self.internals.reopen()
+        if not self.participant.client_access.term():  # this member has never known a master
+            self.state.may_have_expired_keys = False
         self._running = [
             asyncio.create_task(self._housekeeping.run(), name="store housekeeping"),
             asyncio.create_task(self._follow_member(), name="store member events"),
@@ -254,6 +260,9 @@ class StoreOnParticipant(BaseStore):
         # In a new cluster, a call without a timeout waits until all members have started.
         if not self._has_formed and timeout is None:
             await self._until_formed()
+        if self.state.may_have_expired_keys and depend_on_keys([change]):
+            default_seconds = self.participant.settings.submit_timeout_seconds
+            timeout = await self._reads.restart_gate.wait(timeout, default_seconds)
         started = self._clock()
         # The etcd front end sets this hook, to delay a change until its client has read the earlier
         # results.

@@ -42,6 +42,9 @@ class ExpiryActors(RecipeActors):
         self._absent_at: dict[int, float] = {}
         """For each lease, the last check before it was granted."""
         self._checked_at = 0.0
+        self._wrong_clocks: set[str] = set()
+        """The machines whose wall clock has been wrong."""
+        self._had_one_voter = False
         self._delayed_at: dict[bytes, tuple[float, float]] = {}
         """For each entry, the true and the replicated time before its delay or backoff began."""
 
@@ -78,6 +81,8 @@ class ExpiryActors(RecipeActors):
             self.broken("T11", f"{process} got the delayed entry {value!r} after {waited:.3f} s")
 
     def check(self) -> None:
+        self._wrong_clocks |= {id for id, each in self.cluster.machines.items() if each.wall_skew}
+        self._had_one_voter |= len(self.cluster.voters()) == 1
         while found := self.reference.next_revision(b"", self._revision):
             self._revision, events = found
             for event in events:
@@ -106,5 +111,8 @@ class ExpiryActors(RecipeActors):
         lifetime = self._lifetimes.pop(kv.key)
         seconds = self.now - lifetime.earliest
         # An operator's deletion can arrive late, and hit a later value of the key.
-        if self.clocks_agree and not self.revoked and seconds < TTL_SECONDS:
+        is_natural = self.clocks_agree and not self.revoked
+        # A new master counts a stop by the wall clocks, of which one may be wrong among several.
+        is_time_known = len(self._wrong_clocks) <= (0 if self._had_one_voter else 1)
+        if is_natural and is_time_known and seconds < TTL_SECONDS:
             self.broken("T11", f"{kv.key!r} expired after at most {seconds:.3f} s")

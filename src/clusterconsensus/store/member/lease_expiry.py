@@ -9,6 +9,10 @@ Such timers are lost in a restart, and are too expensive in large numbers. The m
 the age of leases that are old or numerous, in checkpoints. From feature level 5, that replaces the
 timer with a deadline on the lease clock (see ``replicated.leases``). Each member then keeps one
 estimate of that clock, which reaches no deadline before the lease's timer would have run out.
+
+No monotonic clock measures the time for which all members were stopped. From feature level 10, each
+checkpoint therefore relates the key clock to the time of day. A new master reads the time of day
+once, and adds what is missing to the ages of keys (T11). Other leases are not affected.
 """
 
 from __future__ import annotations
@@ -20,7 +24,13 @@ from heapq import heappop, heappush
 import msgspec
 
 from clusterconsensus.store.member.state import StoreState
-from clusterconsensus.store.model.operations import CheckpointLeases, RevokeLease
+from clusterconsensus.store.member.time_of_day import TimeOfDay
+from clusterconsensus.store.model.operations import (
+    FAR_FUTURE_MS,
+    CheckpointLeases,
+    KeyClock,
+    RevokeLease,
+)
 from clusterconsensus.store.model.validation import MAX_CHECKPOINTED_LEASES
 from clusterconsensus.store.replicated.leases import Kind, LeaseRecord, Leases
 from clusterconsensus.store.sharded import Table, with_entry
@@ -47,6 +57,9 @@ CHECKPOINT_SECONDS = 10.0
 PAUSE_SECONDS = 0.05
 """The minimum time between checkpoints, unless the last one left a backlog."""
 
+CATCH_UP_SECONDS = 0.005
+"""How often a new master checks whether it has applied the log of its predecessors."""
+
 _LeaseAge = tuple[int, int, int, int]
 """A lease's id, the sequence of its grant, its renewals, and milliseconds since the last one."""
 
@@ -67,15 +80,26 @@ class _Timer(msgspec.Struct, gc=False):
         return self.lease.renewals == lease.renewals and self.lease.granted == lease.granted
 
 
+def _milliseconds(seconds: float) -> int:
+    """Convert a possibly infinite time to a value for a ``KeyClock``."""
+    return math.ceil(min(max(0.0, 1000 * seconds), FAR_FUTURE_MS))
+
+
 class LeaseExpiry:
     """The lease timers of one member, and its estimate of the lease clock.
 
     Arguments:
         state: The member's state.
         clock: Returns monotonic seconds.
+        time_of_day: Returns the master's reading, or None if stops are not counted.
     """
 
-    def __init__(self, state: StoreState, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        state: StoreState,
+        clock: Callable[[], float],
+        time_of_day: Callable[[], TimeOfDay | None] = lambda: None,
+    ) -> None:
         """Start without timers. A lease has a local timer until a checkpoint gives it a deadline.
 
         A checkpoint is a log entry of the master. Deadlines are on the *lease clock*, a replicated
@@ -83,6 +107,17 @@ class LeaseExpiry:
         """
         self._state = state
         self._clock = clock
+        self._time_of_day = time_of_day
+        self._unix_offset = -math.inf
+        """The earliest Unix time minus the local time, as the master has read it once."""
+        self._term: int | None = None
+        """The master's ballot instance at that reading."""
+        self._counted_at = -math.inf
+        """The local time of that reading."""
+        self._stopped_ms = 0
+        """The key clock's lead over the lease clock, as of the latest checkpoint."""
+        self._owes_key_clock = False
+        """Whether keys can expire, and this master may not have logged the key clock yet."""
         self._leases = Leases()
         """The table that the timers belong to; installing a snapshot replaces it."""
         self._timers: Table[_Timer] = {}
@@ -125,7 +160,7 @@ class LeaseExpiry:
         if self._unscheduled_ids:
             # The master's heap of timers is built in batches, and the next one is due at once.
             return -math.inf
-        if self._ids_left_in_round or self._has_too_many_timers:
+        if self._ids_left_in_round or self._has_too_many_timers or self._owes_key_clock:
             # Some timers are waiting to be logged, so a checkpoint is wanted at once.
             checkpoint_wanted_at = -math.inf
         else:
@@ -163,9 +198,13 @@ class LeaseExpiry:
 
     def _ends_at(self, dated: LeaseRecord) -> float:
         """Return the local time at which a lease with a deadline ends, after any grace period."""
-        ends_at = self._lease_clock_origin + dated.deadline_ms / 1000
+        ends_at = self._lease_clock_origin + self._deadline_seconds(dated)
         is_spared = dated.kind is not Kind.KEY and dated.deadline_ms > self._spare_after_ms
         return max(ends_at, self._grace_until) if is_spared else ends_at
+
+    def _deadline_seconds(self, dated: LeaseRecord) -> float:
+        """Return a lease's deadline on the lease clock."""
+        return (dated.deadline_ms - self._leases.stopped_ms(dated.kind)) / 1000
 
     # -- following the state
 
@@ -183,12 +222,13 @@ class LeaseExpiry:
             self._timers.pop(id, None)
             return
         if lease.deadline_ms:  # the deadline replaces the timer
+            self._follow_key_clock()
             self._timers.pop(id, None)
             if timer is not None:
                 # This member must not reach the deadline before its timer would have run out. If
                 # it would, delay its estimate of the lease clock.
                 timer_ends_at = timer.renewed_at + lease.ttl
-                earliest_origin = timer_ends_at - lease.deadline_ms / 1000
+                earliest_origin = timer_ends_at - self._deadline_seconds(lease)
                 self._lease_clock_origin = max(self._lease_clock_origin, earliest_origin)
             return
 
@@ -206,6 +246,21 @@ class LeaseExpiry:
         if self._master_since is not None and timer.ends_at < previous_end:
             heappush(self._expiry_heap, (timer.ends_at, id))
             self._rebuild_heap_if_mostly_stale()
+        if lease.started_ms and self._master_since is not None:
+            self._owes_key_clock |= not self._has_logged_key_clock()
+
+    def _follow_key_clock(self) -> None:
+        """Set the estimate of the lease clock back by the time that a checkpoint has counted.
+
+        If this member has kept running, its estimate already includes that time.
+        """
+        stopped_ms = self._leases.stopped_ms(Kind.KEY)
+        self._lease_clock_origin += max(0, stopped_ms - self._stopped_ms) / 1000
+        self._stopped_ms = stopped_ms
+
+    def _has_logged_key_clock(self) -> bool:
+        key_clock = self._leases.key_clock
+        return key_clock is not None and key_clock.term == self._term
 
     def on_checkpoint(self) -> None:
         """Update the estimate of the lease clock after a checkpoint, and plan the next one.
@@ -214,6 +269,8 @@ class LeaseExpiry:
         caller must first call ``on_lease`` for the leases that the checkpoint has changed.
         """
         self._adopt_installed_leases()
+        self._follow_key_clock()
+        self._owes_key_clock &= not self._has_logged_key_clock()
         # This member estimates the lease clock as the local time since ``_lease_clock_origin``. If
         # the logged clock is ahead of that estimate, catch up by moving the origin back.
         latest_origin = self._clock() - self._leases.clock_ms / 1000
@@ -257,6 +314,8 @@ class LeaseExpiry:
         """Drop the state that only a master needs."""
         self._empty_heap()
         self._master_since = None
+        self._term = None
+        self._owes_key_clock = False
         self._ids_left_in_round = []
         self._unscheduled_ids = []
         self._grace_until = -math.inf
@@ -313,6 +372,7 @@ class LeaseExpiry:
             self._snapshot_leases = leases.undated.copy()
             self._installed_at = now
             self._lease_clock_origin = now - leases.clock_ms / 1000
+            self._stopped_ms = leases.stopped_ms(Kind.KEY)
             # A master's heap is for the old timers. The next ``set_master`` rebuilds it.
             self._drop_master_state()
             release_soon(old_tables)  # frees them in slices, because they may be large
@@ -363,18 +423,30 @@ class LeaseExpiry:
         # Only a master that has scheduled all timers proposes checkpoints, with pauses in between.
         if master_since is None or self._unscheduled_ids or now < self._no_checkpoint_before:
             return []
+        time = self._time_of_day()
+        now = self._clock()  # the time of day must not be later than this
+        if time is None:
+            self._owes_key_clock = False
+        elif not time.is_caught_up:
+            self._no_checkpoint_before = now + CATCH_UP_SECONDS
+            self._owes_key_clock = True  # it cannot tell yet
+            return []
+        elif time.term != self._term:
+            self._count_stop(time, now)
 
         # Start the next round if it is time, or early if too many leases have local timers.
         starts_round = not self._ids_left_in_round and (
-            now >= self._next_round_at or self._has_too_many_timers
+            now >= self._next_round_at or self._has_too_many_timers or self._owes_key_clock
         )
         if starts_round:
             self._start_round(now, master_since)
 
         # A lease that was recently renewed under this master probably has a live holder, so its age
-        # is not logged, unless the number of timers must be reduced.
+        # is not logged, unless the number of timers must be reduced. The master's first key clock
+        # covers all leases too, because their grants did not know the replicated clock's lag.
         recent_since = max(master_since, now - CHECKPOINT_SECONDS)
-        renewal_cutoff = now if self._has_too_many_timers else recent_since
+        logs_all = self._has_too_many_timers or self._owes_key_clock
+        renewal_cutoff = now if logs_all else max(recent_since, self._counted_at)
         ages = self._next_ages(now, renewal_cutoff)
 
         if self._earliest_deadline_at <= now:
@@ -383,9 +455,34 @@ class LeaseExpiry:
         has_overdue_lease = self._earliest_deadline_at <= now
         # While any lease has a deadline (is ``dated``), each round logs the lease clock, so that a
         # restart loses little of the time that has passed.
-        if ages or has_overdue_lease or (starts_round and leases.dated):
-            return [self._make_checkpoint(now, ages)]
+        if ages or has_overdue_lease or (starts_round and leases.dated) or self._owes_key_clock:
+            return [self._make_checkpoint(now, ages, time)]
         return []
+
+    def _count_stop(self, time: TimeOfDay, now: float) -> None:
+        """Take a new master's reading of the time of day, and age the timers of keys by it.
+
+        No later reading ages a key, so a clock that jumps under a running master expires nothing.
+        """
+        self._term = time.term
+        self._counted_at = now
+        self._unix_offset = time.earliest - now
+        self._owes_key_clock = self._leases.has_expiring_keys()
+        self._ids_left_in_round = []  # the next round must have all timers
+        for timer in self._timers.values():
+            if started_ms := timer.lease.started_ms:
+                timer.renewed_at = min(timer.renewed_at, started_ms / 1000 - self._unix_offset)
+
+    def _next_key_clock(self, time: TimeOfDay, now: float, clock_ms: int) -> KeyClock:
+        """Return the key clock for a checkpoint. A master's first one adds the time of a stop."""
+        previous = self._leases.key_clock or KeyClock()
+        stopped_ms = previous.stopped_ms
+        if not self._has_logged_key_clock():
+            earliest_ms = _milliseconds(now + self._unix_offset) - 1
+            stopped_ms = max(stopped_ms, earliest_ms - previous.origin_ms - clock_ms)
+        origin_ms = _milliseconds(time.latest - (clock_ms + stopped_ms) / 1000)
+        lag_ms = _milliseconds(time.latest - time.replicated)
+        return KeyClock(time.term, stopped_ms, origin_ms, lag_ms)
 
     def _start_round(self, now: float, master_since: float) -> None:
         """List the leases that the next checkpoints must consider, and plan the round after."""
@@ -393,7 +490,9 @@ class LeaseExpiry:
         self._next_round_at = now + min(max(1.0, now - master_since), CHECKPOINT_SECONDS)
         self._ids_left_in_round = list(self._timers)[::-1]  # batches are taken from the end
 
-    def _make_checkpoint(self, now: float, ages: tuple[_LeaseAge, ...]) -> CheckpointLeases:
+    def _make_checkpoint(
+        self, now: float, ages: tuple[_LeaseAge, ...], time: TimeOfDay | None
+    ) -> CheckpointLeases:
         """Return a checkpoint for the master to propose, and hold back the next one for a moment.
 
         The checkpoint logs the current lease clock and ``ages``: how long some leases have gone
@@ -405,7 +504,8 @@ class LeaseExpiry:
         spare_after_ms = self._spare_after_ms if now < self._grace_until else None
         clock_ms = int(1000 * (now - self._lease_clock_origin))
         previous_checkpoint_seq = self._leases.checkpoint
-        return CheckpointLeases(ages, clock_ms, previous_checkpoint_seq, spare_after_ms)
+        key_clock = None if time is None else self._next_key_clock(time, now, clock_ms)
+        return CheckpointLeases(ages, clock_ms, previous_checkpoint_seq, spare_after_ms, key_clock)
 
     def _next_ages(self, now: float, cutoff: float) -> tuple[_LeaseAge, ...]:
         """Take the next batch of leases to checkpoint, and return their ages for the log.

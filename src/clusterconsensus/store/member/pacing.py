@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from clusterconsensus.errors import ReadFailedError
 from clusterconsensus.participant import Participant
+from clusterconsensus.store.member.restart_gate import RestartGate
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.operations import Change
 
@@ -34,6 +35,7 @@ class ReadPacer:
     def __init__(self, participant: Participant[Any], state: StoreState) -> None:
         self._participant = participant
         self._state = state
+        self.restart_gate = RestartGate(participant, state)
         self._queue = asyncio.Lock()
         """Lets the reads that had to wait run one at a time."""
 
@@ -46,6 +48,9 @@ class ReadPacer:
         """
         participant = self._participant
         state = self._state
+        if state.may_have_expired_keys and options.get("consistency") != "local":
+            default_seconds = participant.settings.read_timeout_seconds
+            timeout = await self.restart_gate.wait(timeout, default_seconds)
         started = asyncio.get_running_loop().time()
         # Usually the query runs at once. Its result is wrapped in a list, so that an empty list can
         # mean that the query has not run, because a pause is due.

@@ -209,6 +209,23 @@ class Announce(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="anno
     addresses: tuple[str, ...] = ()
 
 
+FAR_FUTURE_MS = 2**61
+"""The highest value in a ``KeyClock``, so that sums of such values fit into 64 bits."""
+
+
+class KeyClock(msgspec.Struct, frozen=True, array_like=True):
+    """The clock on which keys and counters expire: the lease clock plus ``stopped_ms`` (T11)."""
+
+    term: int = 0
+    """The ballot instance of the master that has logged these values."""
+    stopped_ms: int = 0
+    """The time that the lease clock has missed, because all members were stopped."""
+    origin_ms: int = FAR_FUTURE_MS
+    """The latest Unix time at which this clock can have been 0."""
+    lag_ms: int = 0
+    """How far the replicated clock may be behind the true time."""
+
+
 class CheckpointLeases(msgspec.Struct, frozen=True, array_like=True, tag="checkpoint"):
     """Record how long leases have gone without a renewal.
 
@@ -224,6 +241,8 @@ class CheckpointLeases(msgspec.Struct, frozen=True, array_like=True, tag="checkp
     """The sequence of the previous checkpoint. If another one has come between, this is void."""
     spare_after_ms: int | None = None
     """During a new master's grace period: holders may still renew leases with a later deadline."""
+    key_clock: KeyClock | None = None
+    """From feature level 10: the key clock at the same moment as ``clock_ms``."""
 
 
 class SetQuota(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="quota"):

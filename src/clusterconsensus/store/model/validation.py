@@ -10,6 +10,8 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import astuple
+
 from clusterconsensus.store.model.atomic_validation import ATOMIC_CHECKS
 from clusterconsensus.store.model.errors import (
     DuplicateKeyError,
@@ -32,6 +34,7 @@ from clusterconsensus.store.model.limits import MAX_OPERATIONS as MAX_OPERATIONS
 from clusterconsensus.store.model.limits import MAX_TTL_SECONDS as MAX_TTL_SECONDS
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES as MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import (
+    FAR_FUTURE_MS,
     Announce,
     Change,
     CheckpointLeases,
@@ -166,6 +169,9 @@ def _check_maintenance(change: Change) -> None:
             raise InvalidOperationError(
                 f"the lease clock must be 0 to 2**63 - 1 milliseconds, got {change.clock_ms}"
             )
+        numbers = astuple(change.key_clock) if change.key_clock else ()
+        if not all(0 <= number <= FAR_FUTURE_MS for number in numbers):
+            raise InvalidOperationError(f"a key clock's values must be 0 to 2**61, got {numbers}")
 
 
 def check_duplicates(transaction: Transaction) -> None:

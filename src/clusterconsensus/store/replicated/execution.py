@@ -199,9 +199,9 @@ def _checkpoint(draft: Draft, checkpoint: CheckpointLeases) -> Done:
     latest_checkpoint_seq = draft.leases.checkpoint
     follows_latest_checkpoint = checkpoint.follows == latest_checkpoint_seq
     if follows_latest_checkpoint:
-        draft.set_clock(checkpoint.clock_ms)
+        draft.set_clock(checkpoint.clock_ms, checkpoint.key_clock)
         for lease, age_ms in _current_ages(draft, checkpoint):
-            with_deadline = lease.dated(checkpoint.clock_ms, age_ms)
+            with_deadline = lease.dated(draft.leases, age_ms)
             draft.set_lease(with_deadline)
         _end_due_leases(draft, checkpoint.spare_after_ms)
     return Done(draft.revision)

@@ -4,6 +4,9 @@ A lease starts *undated*: each member times it locally. From feature level 5, a 
 master *dates* it, once per renewal, with a deadline on the *lease clock*. That clock counts elapsed
 milliseconds, has nothing to do with the time of day, and advances only through checkpoints. So one
 number in the log ages all dated leases, however many there are.
+
+From feature level 10, the deadline of a lease that only expires a key is on the *key clock*. That
+is the lease clock plus the time for which all members were stopped.
 """
 
 from __future__ import annotations
@@ -11,11 +14,13 @@ from __future__ import annotations
 import struct
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
 from enum import IntEnum
+from itertools import chain
 
 import msgspec
 from msgspec.structs import replace
 
 from clusterconsensus.store.model.layout import expiry_lease
+from clusterconsensus.store.model.operations import KeyClock
 from clusterconsensus.store.replicated.sorted_map import SortedMap
 from clusterconsensus.store.sharded import Table, with_entry
 
@@ -56,7 +61,9 @@ class LeaseRecord(msgspec.Struct, gc=False):
     """While the lease is undated, a replicated lower bound for the time since the last renewal."""
     kind: Kind = Kind.UNKNOWN
     deadline_ms: int = 0
-    """The end of the lease on the lease clock; 0 while it is undated."""
+    """The end of the lease on the lease clock or the key clock; 0 while it is undated."""
+    started_ms: int = 0
+    """While the lease of a key is undated, the latest Unix time of its grant; 0 if unknown."""
     keys: set[bytes] | tuple[bytes, ...] = ()
     """A set only from two keys on: a set per expiring key would slow the garbage collector."""
 
@@ -84,12 +91,13 @@ class LeaseRecord(msgspec.Struct, gc=False):
         """Return whether a lease of an unknown kind was granted only to expire a key."""
         return not self.renewals and self.id == expiry_lease(key, self.id)
 
-    def dated(self, clock_ms: int, age_ms: int) -> LeaseRecord:
-        """Return a copy with a deadline, given the lease's age at a time on the lease clock."""
+    def dated(self, leases: Leases, age_ms: int) -> LeaseRecord:
+        """Return a copy with a deadline, given the lease's age at the latest checkpoint."""
         left_ms = 1000 * self.ttl - min(max(0, age_ms), 1000 * self.ttl)
         kind = self._inferred_kind() if self.kind is Kind.UNKNOWN else self.kind
         # The clock was rounded down, which must not make the deadline earlier.
-        return replace(self, age_ms=0, kind=kind, deadline_ms=clock_ms + 1 + left_ms)
+        deadline_ms = leases.now_ms(kind) + 1 + left_ms
+        return replace(self, age_ms=0, kind=kind, deadline_ms=deadline_ms, started_ms=0)
 
     def _inferred_kind(self) -> Kind:
         """Infer the purpose of a lease from its keys, if it was granted without a kind."""
@@ -124,6 +132,8 @@ class Leases(Mapping[int, LeaseRecord]):
         """The log sequence of the checkpoint that last set that clock."""
         self.uses_deadlines = False
         """Whether leases can have deadlines, as from the first lease change at feature level 5."""
+        self.key_clock: KeyClock | None = None
+        """None until the first lease change at feature level 10."""
         for lease in records:
             self.set(lease.id, lease)
 
@@ -135,6 +145,19 @@ class Leases(Mapping[int, LeaseRecord]):
 
     def __getitem__(self, id: int) -> LeaseRecord:
         return self.by_id[id]
+
+    def stopped_ms(self, kind: Kind) -> int:
+        """Return how far the clock for a kind of lease is ahead of the lease clock."""
+        return self.key_clock.stopped_ms if self.key_clock and kind is Kind.KEY else 0
+
+    def now_ms(self, kind: Kind) -> int:
+        """Return the time of the latest checkpoint on the clock for a kind of lease."""
+        return self.clock_ms + self.stopped_ms(kind)
+
+    def has_expiring_keys(self) -> bool:
+        """Return whether any lease exists only to expire a key."""
+        leases = chain(self.earliest_per_priority(), self.undated.values())
+        return any(lease.kind is Kind.KEY for lease in leases)
 
     def set(self, id: int, lease: LeaseRecord | None) -> None:
         """Add or replace a lease; None removes it.
@@ -181,7 +204,7 @@ class Leases(Mapping[int, LeaseRecord]):
         lease = self.by_id.get(id)
         if lease is None or lease.kind is not Kind.KEY:
             return False
-        return 0 < lease.deadline_ms <= self.clock_ms
+        return 0 < lease.deadline_ms <= self.now_ms(Kind.KEY)
 
     def earliest_per_priority(self) -> Iterator[LeaseRecord]:
         """Iterate over the lease with the earliest deadline of each priority, most urgent first."""
@@ -191,7 +214,7 @@ class Leases(Mapping[int, LeaseRecord]):
             priority = _priority(head) + 1
 
     def due(self, spare_after_ms: int | None) -> Iterator[LeaseRecord]:
-        """Iterate over the leases whose deadline the lease clock has reached, most urgent first.
+        """Iterate over the leases whose deadline their clock has reached, most urgent first.
 
         A new master gives ``spare_after_ms``, so that holders have time to renew: leases with a
         later deadline are omitted. That does not apply to ``Kind.KEY``, whose leases only expire a
@@ -201,7 +224,7 @@ class Leases(Mapping[int, LeaseRecord]):
         # follows from a lease's kind and TTL. So each priority has one kind, and its due leases are
         # one range of that index.
         for earliest in self.earliest_per_priority():
-            until_ms = self.clock_ms
+            until_ms = self.now_ms(earliest.kind)
             if spare_after_ms is not None and earliest.kind is not Kind.KEY:
                 until_ms = min(until_ms, spare_after_ms)
             if earliest.deadline_ms <= until_ms:
@@ -225,8 +248,9 @@ class Leases(Mapping[int, LeaseRecord]):
         leases = Leases()
         for count, lease in enumerate(self.by_id.values(), 1):
             # An age of 0 is a fresh renewal, and a deadline of 0 means that there is none yet.
-            leases.set(lease.id, replace(lease, age_ms=0, deadline_ms=0))
+            leases.set(lease.id, replace(lease, age_ms=0, deadline_ms=0, started_ms=0))
             if count % STEP_LEASES == 0:
                 yield
         leases.uses_deadlines = self.uses_deadlines
+        leases.key_clock = self.key_clock and KeyClock()
         return leases
