@@ -124,7 +124,7 @@ def test_snapshot_keeps_the_old_format_while_older_members_may_read_it():
     state = StoreState()
     assert snapshot_format(state) == 1
     state.apply(GrantLease(1, 5), NEW)
-    assert snapshot_format(state) == 3
+    assert snapshot_format(state) == 4
     state.apply(Put(b"a"), Context(3, 0, 0.0, 1, level=4))
     assert snapshot_format(state) == 2
     state.apply(Put(b"a", b"value"), OLD)
