@@ -163,6 +163,8 @@ class Backend:
         await self._while_led(
             self.store.participant.read(lambda _: None, timeout=self._timeout_seconds), NO_LEADER
         )
+        if self.state.may_have_expired_keys:  # any read of the store waits for their deletion
+            await self._while_led(self.store.ask_all([], timeout=self._timeout_seconds), NO_LEADER)
 
     async def in_time(self, call: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Make a call that changes the cluster, once there is a leader.
