@@ -56,24 +56,26 @@ RELEASES = {release.level: release.commit for release in reversed(ALL_RELEASES)}
 def releases_from(oldest_level: int) -> list[Any]:
     """Return a test parameter for each release from a level; only ``make search`` gets all.
 
-    Other runs get the latest release of the previous level, from which a cluster rises, and of the
-    current one. A test that uses them needs the marker ``search`` or ``slow``.
+    Other runs get the previous release. Use it only for a release's data, since no older release
+    may run beside this version. A test that uses it needs the marker ``search`` or ``slow``.
     """
     releases = [release for release in ALL_RELEASES if release.level >= oldest_level]
-    if not IS_FULL:
-        latest = {release.level: release for release in releases}
-        releases = [release for level, release in latest.items() if level >= FEATURE_LEVEL - 1]
     return [
-        pytest.param(each, id=each.commit, marks=() if each == releases[-1] else pytest.mark.slow)
+        pytest.param(each, id=each.commit, marks=() if each == PREVIOUS else pytest.mark.slow)
         for each in releases
+        if IS_FULL or each == PREVIOUS
     ]
 
 
 def unpacked(commit: str, places: pytest.TempPathFactory) -> Path:
+    """Return a new copy of a commit's source."""
+    return unpack(commit, places.mktemp(commit))
+
+
+def unpack(commit: str, place: Path) -> Path:
     found = run_process(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True)
     if found.returncode:
         unavailable(f"this clone lacks the commit {commit}: run 'git fetch --unshallow'")
-    place = places.mktemp(commit)
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         archive.extractall(place)
