@@ -87,7 +87,6 @@ app = Flask(__name__)
 
 @app.post("/seats/<int(max=9999):seat>/<string(maxlength=100):customer>")
 def hold(seat, customer):
-    # The id is the customer's secret, so it is an argument: context.uuid() is predictable.
     return {"id": client.call(BoxOffice.hold, seat, customer, uuid4(), HOLD_SECONDS).id}, 201
 
 

@@ -2,10 +2,12 @@
 
 from uuid import UUID
 
+import msgspec
 import pytest
 
-from clusterconsensus import Context, Machine
+from clusterconsensus import Context, Machine, Settings, sync
 from clusterconsensus.simulation import check_state
+from clusterconsensus.state import SALT, with_version
 
 
 class Raffle(Machine):
@@ -115,3 +117,57 @@ def test_unit_test_gets_equal_values_from_one_context():
 def test_state_checks_accept_a_class_that_uses_the_context():
     findings = check_state(lambda: Raffle(), lambda rng: DRAW, changes=10)
     assert not findings.errors
+
+
+class Links(Machine):
+    links: list[tuple[str, float, Context]] = []  # noqa: RUF012
+
+    def add(self) -> None:
+        self.links.append((str(self.context.uuid()), self.context.random.random(), self.context))
+
+
+class CustomLinks:
+    def __init__(self):
+        self.links = []
+
+    def apply(self, change, context):
+        self.links.append((str(context.uuid()), context.random.random(), context))
+
+    def snapshot(self):
+        return b""
+
+    def install(self, snapshot):
+        pass
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("kind", [Links, CustomLinks])
+def test_values_of_a_member_are_secret_and_survive_a_replay(tmp_path, kind):
+    def member():
+        options = {"members": {"a": "127.0.0.1:0"}, "directory": tmp_path}
+        settings = Settings(snapshot_on_close=False, segment_bytes=65_536)
+        return sync.Participant(
+            cluster="shop", member="a", state=kind(), settings=settings, **options
+        )
+
+    def links(state):
+        return [(id, number, msgspec.to_builtins(context)) for id, number, context in state.links]
+
+    change = ["add", [], {}]
+    with member() as first:
+        first.submit(change)
+        first.submit_all([change, change])
+        written = first.read(links)
+    assert len({id for id, _, _ in written}) == 3
+    for id, number, fields in written:
+        guess = Context(**fields)
+        assert str(guess.uuid()) != id
+        assert guess.random.random() != number
+    with member() as second:
+        assert second.read(links) == written
+
+
+def test_salted_uuid_has_the_recorded_value_also_for_another_version():
+    salted, recorded = context(), "b90088de-cdd0-49a0-b373-dbafe210315c"
+    vars(salted)[SALT] = bytes(range(16))
+    assert str(with_version(salted, 2).uuid()) == str(salted.uuid()) == recorded
