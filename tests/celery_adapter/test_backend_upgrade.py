@@ -1,4 +1,4 @@
-"""Results and open chords of release 0.10.0 survive an upgrade, also among workers of both."""
+"""Results and open chords survive an upgrade, also among workers of both releases."""
 
 import sys
 
@@ -6,17 +6,19 @@ import pytest
 from celery import chord
 
 from tests.celery_adapter.broker_site import Site
-from tests.celery_adapter.released import installation_of
+from tests.celery_adapter.released import released_variables
 from tests.harness.processes import Process
 from tests.support.patience import PATIENCE
 
 pytestmark = pytest.mark.slow
 
 OLD_APP = """
+import os
+
 import clusterconsensus
 from celery import Celery, chord
 
-assert clusterconsensus.__version__ == "0.10.0"
+assert clusterconsensus.__file__.startswith(os.environ["PYTHONPATH"])
 app = Celery(broker="clusterconsensus://", backend="clusterconsensus://")
 app.conf.update(broker_transport="clusterconsensus.celery:Transport", task_acks_late=True)
 
@@ -57,7 +59,7 @@ def test_chords_of_each_version_are_ended_by_workers_of_each(tmp_path, tmp_path_
             queues = ["old", "new", f"last-{last}"]
             parts = [echo(f"new-{last}-{n}", queue, n) for n, queue in enumerate(queues)]
             chord(parts, echo(f"new-{last}", "old"), app=app).delay()
-        old = site.environment | {"PYTHONPATH": str(installation_of("0.10.0", tmp_path_factory))}
+        old = site.environment | released_variables(tmp_path_factory)
         command = [sys.executable, "-c", OLD_APP + CHORDS_AND_WORKER]
         site.enter_context(Process(command, tmp_path / "log", cwd=tmp_path, env=old))
         assert results("-0") == [0] * 4
@@ -88,7 +90,7 @@ def test_old_worker_that_deduplicates_ends_the_chord_of_a_killed_one(tmp_path, t
         site.until(lambda: new.poll() is not None)
         assert site.app.AsyncResult("part").get(PATIENCE) == 1
 
-        old = site.environment | {"PYTHONPATH": str(installation_of("0.10.0", tmp_path_factory))}
+        old = site.environment | released_variables(tmp_path_factory)
         command = [sys.executable, "-c", OLD_APP + DEDUPLICATING_WORKER]
         site.enter_context(Process(command, tmp_path / "log", cwd=tmp_path, env=old))
         site.wait_until_empty()

@@ -1,11 +1,11 @@
-"""Workers and senders of 0.10.0, of 0.11.0 and of this version share one queue."""
+"""Workers and senders of the previous release and of this version share one queue."""
 
 import sys
 
 import pytest
 
 from tests.celery_adapter.broker_site import Site
-from tests.celery_adapter.released import COMMITS, installation_of
+from tests.celery_adapter.released import released_variables
 from tests.harness.commands import run_process
 from tests.harness.processes import Process
 from tests.support.patience import PATIENCE
@@ -45,19 +45,10 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "ages",
-    [
-        ("0.10.0", "new", "0.11.0"),
-        ("new", "0.10.0", "0.11.0"),
-        pytest.param(("0.11.0", "new", "0.10.0"), marks=pytest.mark.search),
-        pytest.param(("new", "0.11.0", "0.10.0"), marks=pytest.mark.search),
-    ],
-    ids="-".join,
-)
+@pytest.mark.parametrize("ages", [("old", "new"), ("new", "old")], ids="-".join)
 def test_versions_share_plain_delayed_and_revoked_tasks(tmp_path, tmp_path_factory, ages):
     def options(age):
-        variables = {"PYTHONPATH": str(sources[age]), "AGE": age}
+        variables = sources[age] | {"AGE": age}
         return {"cwd": tmp_path, "env": site.environment | variables}
 
     def send(age, *words):
@@ -69,24 +60,23 @@ def test_versions_share_plain_delayed_and_revoked_tasks(tmp_path, tmp_path_facto
         site.enter_context(process)
         site.wait_for(f"ready@{age}")
 
-    sources = {each: installation_of(each, tmp_path_factory) for each in COMMITS} | {"new": SOURCE}
-    first, second, third = ages
+    sources = {"old": released_variables(tmp_path_factory), "new": {"PYTHONPATH": str(SOURCE)}}
+    first, second = ages
     (tmp_path / "shop.py").write_text(APP)
     with Site(tmp_path) as site:
         send(second, "send:a", "delay:b", "send:c", "delay:d", "delay:e", "revoke:c", "revoke:d")
-        send(third, "revoke:e")
+        send(first, "revoke:e")
         start_worker(first)
         expected = ["a", "b", "skipped-c", "skipped-d", "skipped-e"]
         site.wait_for(*(f"{each}@{first}" for each in expected))
 
         start_worker(second)
-        start_worker(third)
-        assert len(site.app.control.ping(limit=3, timeout=PATIENCE)) == 3
+        assert len(site.app.control.ping(limit=2, timeout=PATIENCE)) == 2
         for age in sources:
             words = [f"{how}:{age}-{how}-{n}" for how in ("send", "delay") for n in range(10)]
             send(age, *words)
             expected += [word.partition(":")[2] for word in words]
-        site.until(lambda: len(site.notes()) >= len(expected) + 3)
+        site.until(lambda: len(site.notes()) >= len(expected) + 2)
         site.wait_until_empty()
         runs = [note.split("@") for note in site.notes() if not note.startswith("ready")]
         assert sorted(task for task, _ in runs) == sorted(expected)

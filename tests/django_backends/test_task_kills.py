@@ -16,7 +16,7 @@ from tests.harness.processes import Process
 from tests.harness.waiting import until
 from tests.jobs.processes import Site
 from tests.support.patience import BUSY, PATIENCE
-from tests.system.cluster_lifecycle.releases import releases_from, unpacked
+from tests.system.cluster_lifecycle.releases import PREVIOUS, unpacked
 
 pytestmark = pytest.mark.slow
 
@@ -153,13 +153,12 @@ def test_kills_of_busy_workers_and_of_the_master_lose_no_task(tmp_path):
         assert not cluster.store.range("django-tasks:default/unfinished/").kvs
 
 
-@pytest.mark.parametrize("release", releases_from(6))
 def test_old_and_new_workers_share_tasks_before_and_after_the_last_member_is_upgraded(
-    tmp_path, tmp_path_factory, release
+    tmp_path, tmp_path_factory
 ):
-    old = unpacked(release.commit, tmp_path_factory)
+    old = unpacked(PREVIOUS.commit, tmp_path_factory)
     with Cluster(tmp_path, source_of_c=old) as cluster:
-        for level, first in ((release.level, 0), (FEATURE_LEVEL, 60)):
+        for level, first in ((PREVIOUS.level, 0), (FEATURE_LEVEL, 60)):
             until(lambda: cluster.client.status()["feature_level"] == level)  # noqa: B023
             cluster.enqueue([(first + number,) for number in range(30)], old)
             cluster.enqueue([(first + number,) for number in range(30, 60)])
@@ -167,6 +166,6 @@ def test_old_and_new_workers_share_tasks_before_and_after_the_last_member_is_upg
                 cluster.kill_at_work(cluster.worker(source), 5)
             with cluster.worker(old), cluster.worker():
                 cluster.check(first + 60)
-            if level == release.level:
+            if level == PREVIOUS.level:
                 cluster.members["c"].end()
                 cluster.member("c")

@@ -15,7 +15,7 @@ from tests.manual.pages import as_program, stated_output
 from tests.support.documents import example, tabs
 from tests.support.patience import BUSY, PATIENCE
 from tests.sync.helpers import served, until
-from tests.system.cluster_lifecycle.releases import releases_from, unpacked
+from tests.system.cluster_lifecycle.releases import PREVIOUS, unpacked
 
 IS_BACKPORT = django.VERSION < (6,)
 FRAMEWORK = "django_tasks" if IS_BACKPORT else "django.tasks"
@@ -376,13 +376,12 @@ def test_reload_finishes_the_running_task_survives_an_error_and_loads_the_new_co
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", releases_from(6))
-def test_released_worker_runs_scheduled_and_rerun_tasks(site, tmp_path_factory, release):
+def test_released_worker_runs_scheduled_and_rerun_tasks(site, tmp_path_factory):
     def old_worker():
         with mock.patch.dict(site.environment, PYTHONPATH=str(released)):
             return worker(site)
 
-    released = unpacked(release.commit, tmp_path_factory)
+    released = unpacked(PREVIOUS.commit, tmp_path_factory)
     configure(site, ["default", "idle"], SCHEDULES={"shop.fail": "* * * * * *"})
     scheduler = worker(site, "--queue", "idle")
     until(lambda: records(site))

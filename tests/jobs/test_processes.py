@@ -20,7 +20,7 @@ from tests.jobs.processes import Site
 from tests.support.patience import BUSY, PATIENCE
 from tests.sync.helpers import served, until
 from tests.system.cluster_lifecycle.children import SOURCE
-from tests.system.cluster_lifecycle.releases import ALL_RELEASES, unpacked
+from tests.system.cluster_lifecycle.releases import PREVIOUS, unpacked
 
 slow = pytest.mark.slow
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc or prctl")
@@ -677,7 +677,7 @@ def test_program_that_only_one_process_can_import_ends_the_worker(site):
 def test_worker_replaces_its_process_after_its_installation_has_changed(
     site, tmp_path_factory, option, is_rollback
 ):
-    versions = [unpacked(ALL_RELEASES[-1].commit, tmp_path_factory), SOURCE]
+    versions = [unpacked(PREVIOUS.commit, tmp_path_factory), SOURCE]
     before, after = reversed(versions) if is_rollback else versions
     (installed := site.directory / "installed").symlink_to(before)
     site.environment["PYTHONPATH"] += f"{os.pathsep}{installed}"
@@ -944,7 +944,7 @@ def test_parent_of_the_last_release_replaces_its_child_with_this_version(
     site, tmp_path_factory, option
 ):
     installed = site.directory / "installed"
-    installed.symlink_to(unpacked(ALL_RELEASES[-1].commit, tmp_path_factory))
+    installed.symlink_to(unpacked(PREVIOUS.commit, tmp_path_factory))
     site.environment["PYTHONPATH"] += f":{installed}"
     more = f"""
 source = os.path.realpath(__import__("clusterconsensus").__file__)

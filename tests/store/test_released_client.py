@@ -10,6 +10,7 @@ from asyncio.subprocess import PIPE
 
 import pytest
 
+from clusterconsensus.client import Client
 from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.store import StoreClient
 from tests.harness.async_processes import async_process
@@ -19,22 +20,12 @@ from tests.store.sharing import ROUNDS
 from tests.support.patience import PATIENCE
 from tests.support.searches import how_many
 from tests.system.cluster_lifecycle.children import SOURCE
-from tests.system.cluster_lifecycle.releases import releases_from, unpacked
-
-
-@pytest.fixture(scope="module", params=releases_from(3))
-def release(request):
-    return request.param
+from tests.system.cluster_lifecycle.releases import PREVIOUS, unpacked
 
 
 @pytest.fixture(scope="module")
-def level(release):
-    return release.level
-
-
-@pytest.fixture(scope="module")
-def released(release, tmp_path_factory):
-    return unpacked(release.commit, tmp_path_factory)
+def released(tmp_path_factory):
+    return unpacked(PREVIOUS.commit, tmp_path_factory)
 
 
 @contextlib.asynccontextmanager
@@ -81,9 +72,7 @@ def test_old_and_new_clients_share_recipes_on_a_member_of_either_version(
 @pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("versions", ["new", "old", "new old"])
-def test_old_and_new_clients_share_dead_letters_and_leave_no_record(
-    versions, level, released, tmp_path
-):
+def test_old_and_new_clients_share_dead_letters_and_leave_no_record(versions, released, tmp_path):
     async def main(addresses, peers):
         async def old(command):
             client.stdin.write(f"{command}\n".encode())
@@ -91,13 +80,6 @@ def test_old_and_new_clients_share_dead_letters_and_leave_no_record(
 
         async def new(command):
             return await sharing.queue_command(queue, command)
-
-        async def wait_until_unclaimed():
-            claims = await store.range(queue.claims)
-            if claims.kvs:
-                changes = store.watch(queue.claims, prefix=True, revision=claims.revision + 1)
-                async with contextlib.aclosing(changes):
-                    await anext(changes)
 
         async with contextlib.AsyncExitStack() as stack:
             members = []
@@ -114,13 +96,10 @@ def test_old_and_new_clients_share_dead_letters_and_leave_no_record(
             for first, last, other in itertools.product((old, new), repeat=3):
                 await first("put")
                 assert [await first("fail"), await last("fail")] == [1, 2]
-                if last is old and level == 3:  # it returns a failed entry in the background
-                    await wait_until_unclaimed()
                 await other("put")
                 assert await other("take") == 1
                 [letter] = await queue.dead_letters()
-                has_reason = last is new or level >= 5
-                assert letter.error == ("KeyError: 'fail'" if has_reason else "")
+                assert letter.error == "KeyError: 'fail'"
                 assert [await old("dead"), await other("revive"), await first("take")] == [1, 1, 1]
                 assert not (await store.range("queue/")).kvs
             for _ in range(12):
@@ -136,7 +115,7 @@ def test_old_and_new_clients_share_dead_letters_and_leave_no_record(
 @pytest.mark.slow
 @pytest.mark.search
 @pytest.mark.parametrize("order", ["abc", "cab", "bca"][: how_many(1, 3)])
-def test_holders_and_waiters_continue_through_a_rolling_upgrade(order, level, released, tmp_path):
+def test_holders_and_waiters_continue_through_a_rolling_upgrade(order, released, tmp_path):
     async def main(addresses, peers):
         async def start(source, name):
             arguments = addresses[name], json.dumps(peers), tmp_path / name, name
@@ -146,6 +125,10 @@ def test_holders_and_waiters_continue_through_a_rolling_upgrade(order, level, re
             async with contextlib.aclosing(store.watch("lock/x/", prefix=True)) as changes:
                 while len(await lock.contenders()) < count:
                     await anext(changes)
+
+        async def level():
+            async with Client(list(addresses.values()), "store", timeout=60) as client:
+                return (await client.status())["feature_level"]
 
         async def consume():
             async with store.queue("idle").take() as entry:
@@ -167,12 +150,12 @@ def test_holders_and_waiters_continue_through_a_rolling_upgrade(order, level, re
                     new = tasks.create_task(sharing.work(everywhere, "new", "old"))
                     await wait_for_contenders(3)
                     for number, name in enumerate(order):
-                        assert await store._feature_level() <= level
+                        assert await level() == PREVIOUS.level
                         members[name].stdin.close()
                         assert await members[name].wait() == 0
                         assert await (await start(SOURCE, name)).stdout.readline() == b"ready\n"
                         assert await store.counter("upgrades").add() == number + 1
-                    while await store._feature_level() < FEATURE_LEVEL:
+                    while await level() < FEATURE_LEVEL:
                         await store.put("noise", "")
                     assert lock.held
                     assert (await store.range("guarded/")).count == 0

@@ -36,7 +36,7 @@ from tests.harness.async_processes import async_process
 from tests.harness.processes import PIPES
 from tests.store.client.rig import take
 from tests.support.patience import PATIENCE, until
-from tests.system.cluster_lifecycle.releases import releases_from, unpacked
+from tests.system.cluster_lifecycle.releases import PREVIOUS, unpacked
 from tests.transport.certificates import names_of, write
 from tests.transport.grpc.helpers import client_stub
 from tests.transport.helpers import free_port, run
@@ -337,15 +337,12 @@ asyncio.run(main())
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", ["member", "client"])
-@pytest.mark.parametrize("release", releases_from(3))
-def test_clients_and_members_of_different_versions_work_together(
-    tmp_path, tmp_path_factory, old, release
-):
+def test_clients_and_members_of_different_versions_work_together(tmp_path, tmp_path_factory, old):
     async def main():
         environments = {
             "member": {},
             "client": {},
-            old: {"PYTHONPATH": str(unpacked(release.commit, tmp_path_factory))},
+            old: {"PYTHONPATH": str(unpacked(PREVIOUS.commit, tmp_path_factory))},
         }
         peer = f"127.0.0.1:{free_port()}"
         async with python(MEMBER, peer, tmp_path, **environments["member"]) as member:

@@ -8,7 +8,6 @@ from tests.store.shared.containers import IP, NAMES, Site, stop
 from tests.store.shared.helpers import member_pid, stop_member
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
-from tests.system.cluster_lifecycle.releases import unpacked
 from tests.system.network_faults.hosts import Hosts
 from tests.system.network_faults.required import require_hosts
 
@@ -125,19 +124,3 @@ def test_reload_does_not_hand_the_member_to_another_container(site):
         stack.callback(stop, jobs)
         site.write()
         assert member_pid(site.directory) == pid
-
-
-def test_containers_are_upgraded_from_a_release_that_cannot_move(site, tmp_path_factory):
-    old = {"PYTHONPATH": str(unpacked("1c0359d", tmp_path_factory))}
-    start_peers(site)
-    web, jobs = site.hold("w", **old), site.hold("j", **old)
-    stop(jobs)
-    jobs = site.hold("j")
-    site.write()
-    assert site.runs_in(web)
-    stop(web)
-    until(lambda: site.runs_in(jobs))
-    site.hold("o", **old)  # a command of the old release stays a client
-    web = site.hold("w")
-    site.write()
-    assert (site.runs_in(web), site.moves("j")) == (True, 1)

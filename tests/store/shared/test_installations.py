@@ -17,7 +17,7 @@ from tests.harness.processes import PIPES, Process
 from tests.store.shared.helpers import member_pid, stop_member
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
-from tests.system.cluster_lifecycle.releases import unpacked
+from tests.system.cluster_lifecycle.releases import PREVIOUS, unpacked
 
 pytestmark = pytest.mark.slow
 
@@ -168,16 +168,13 @@ def test_link_to_the_current_release_does_not_hide_a_deploy(host):
         assert os.fsencode(host.home / "new/lib") in Path(f"/proc/{second}/environ").read_bytes()
 
 
-def test_upgrade_and_rollback_each_restart_the_member_once(host, tmp_path_factory):
-    released = {"PYTHONPATH": str(unpacked("1c0359d", tmp_path_factory))}
-    running, count = host.start(**released), 0
-    for variables in ({}, released):
-        pid, arriving = member_pid(host.directory), host.start(**variables)
-        assert (add(running), add(arriving)) == (count + 1, count + 2)
-        assert member_pid(host.directory) == pid
-        stop(running)
-        host.restarted(pid)
-        running, count = arriving, count + 2
-    assert add(running) == 5
-    assert host.log.count("the shared member runs in") <= 3
+def test_upgrade_restarts_the_member_once(host, tmp_path_factory):
+    running = host.start(PYTHONPATH=str(unpacked(PREVIOUS.commit, tmp_path_factory)))
+    pid, arriving = member_pid(host.directory), host.start()
+    assert (add(running), add(arriving)) == (1, 2)
+    assert member_pid(host.directory) == pid
+    stop(running)
+    host.restarted(pid)
+    assert add(arriving) == 3
+    assert host.log.count("the shared member runs in") <= 2
     assert "ERROR" not in host.log

@@ -1,4 +1,4 @@
-"""A store member whose lease timers can skip time. It also runs with releases from 6d15076."""
+"""A store member whose lease timers can skip time. It also runs with the previous release."""
 
 import asyncio
 import hashlib

@@ -12,7 +12,7 @@ from tests.system.cluster_lifecycle.application import SETTINGS
 
 
 class Links(Machine):
-    links: dict[str, int] = {}
+    links: dict[str, int] = {}  # noqa: RUF012
 
     def add(self, value: int) -> str:
         link = f"{self.context.uuid()}/{self.context.random.getrandbits(32)}"

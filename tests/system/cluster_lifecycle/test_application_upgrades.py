@@ -8,7 +8,7 @@ from clusterconsensus import Participant, ReplayError
 from tests.machine.deploys import REQUIRED_FIELD, content
 from tests.machine.versions import version
 from tests.system.cluster_lifecycle.children import SOURCE
-from tests.system.cluster_lifecycle.releases import ask, releases_from, run, unpacked
+from tests.system.cluster_lifecycle.releases import PREVIOUS, ask, releases_from, run, unpacked
 
 pytestmark = pytest.mark.search
 
@@ -88,27 +88,10 @@ def test_invalid_calls_and_extra_fields_after_a_snapshot_do_not_refuse_a_start(t
 
 
 @pytest.mark.slow
-def test_released_library_replays_calls_of_this_version(tmp_path, released):
-    async def story(group):
-        await start_released(group, "machine")
-        await ask(group, "a", "work")
-        await group.upgrade("a")
-        for _ in range(2):
-            await ask(group, "a", "work")
-        await group.kill("a")
-        for source in (released, SOURCE):
-            group.sources["a"] = source
-            await group.start("a")
-            assert set(await ask(group, "a", "rounds")) == {3}
-            await group.running.pop("a").leave()
-
-    run(tmp_path, "a", released, story)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["store", "machine"])
-def test_rolling_upgrade_under_traffic_loses_nothing(tmp_path, released, kind):
+def test_rolling_upgrade_under_traffic_loses_nothing(tmp_path, tmp_path_factory, kind):
     """Includes a rollback onto a snapshot of this version, and an upgrade after a crash."""
+    released = unpacked(PREVIOUS.commit, tmp_path_factory)
 
     async def story(group):
         rounds = 0

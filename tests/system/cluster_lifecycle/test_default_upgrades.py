@@ -5,15 +5,15 @@ import asyncio
 import pytest
 
 from clusterconsensus import Participant, ReplayError
-from clusterconsensus.feature_levels import OMITTED_CONSTANTS_LEVEL, REFUSAL_LEVEL
+from clusterconsensus.feature_levels import OMITTED_CONSTANTS_LEVEL
 from tests.machine.deploys import NOTE
 from tests.machine.versions import version
 from tests.system.cluster_lifecycle.children import SOURCE
 from tests.system.cluster_lifecycle.releases import (
     ALL_RELEASES,
+    PREVIOUS,
     RELEASES,
     ask,
-    releases_from,
     run,
     unpacked,
 )
@@ -65,8 +65,7 @@ def test_released_log_keeps_its_defaults_in_a_changed_class(tmp_path, tmp_path_f
     run(tmp_path, "a", unpacked(release.commit, tmp_path_factory), story)
 
 
-@pytest.mark.parametrize("release", releases_from(REFUSAL_LEVEL))
-def test_unchanged_class_runs_beside_a_release_and_rolls_back(tmp_path, tmp_path_factory, release):
+def test_unchanged_class_runs_beside_a_release_and_rolls_back(tmp_path, tmp_path_factory):
     async def story(group):
         await start_released(group, (*REGIONS, *ATTACHED, *BUILDS, *REFUSES))
         await ask(group, "c", "omit")
@@ -81,8 +80,8 @@ def test_unchanged_class_runs_beside_a_release_and_rolls_back(tmp_path, tmp_path
                     count += 1
                     assert await ask(group, name, "omit") == [["none", []]] * count
                     left = await ask(group, name, "refuse")
-                    assert left == 3 or group.old in (group.sources[name], group.sources[master])
+                    assert left == 3
             for member in group.running.values():
                 assert not (await member.ask("status"))["divergences"]
 
-    run(tmp_path, "abc", unpacked(release.commit, tmp_path_factory), story)
+    run(tmp_path, "abc", unpacked(PREVIOUS.commit, tmp_path_factory), story)

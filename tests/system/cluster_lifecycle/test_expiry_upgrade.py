@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from tests.system.cluster_lifecycle.children import RefusedError
-from tests.system.cluster_lifecycle.releases import releases_from, run, unpacked
+from tests.system.cluster_lifecycle.releases import PREVIOUS, run, unpacked
 
 TTL, SESSIONS = 100_000, 300
 KEYS = SESSIONS + 3
@@ -29,12 +29,7 @@ async def skip(group, share):
 
 @pytest.mark.slow
 @pytest.mark.search
-@pytest.mark.parametrize("release", releases_from(4))
-def test_expiring_keys_of_the_release_keep_their_age_and_expire(
-    release, tmp_path, tmp_path_factory
-):
-    elapsed, snapshot_format = ("age", 2) if release.level == 4 else ("clock", 3)
-
+def test_expiring_keys_of_the_release_keep_their_age_and_expire(tmp_path, tmp_path_factory):
     async def story(group):
         group.program = "tests.system.cluster_lifecycle.expiry_member"
         group.arguments = {"members": group.addresses}
@@ -43,7 +38,7 @@ def test_expiring_keys_of_the_release_keep_their_age_and_expire(
         await group.running["a"].ask("fill", count=SESSIONS, ttl=TTL)
         await agreed(group, lambda view: view["keys"] == KEYS)
         await skip(group, 0.4)
-        await agreed(group, lambda view: view[elapsed] >= 0.4 * TTL)
+        await agreed(group, lambda view: view["clock"] >= 0.4 * TTL)
 
         # The old members apply the checkpoints of a new master, whose snapshots equal theirs.
         await group.upgrade("a")
@@ -51,15 +46,14 @@ def test_expiring_keys_of_the_release_keep_their_age_and_expire(
             with contextlib.suppress(RefusedError):
                 await group.running[master].ask("transfer", to="a")
         await skip(group, 0.2)
-        view = await agreed(group, lambda view: view[elapsed] >= 0.6 * TTL)
-        assert (view["keys"], view["format"]) == (KEYS, snapshot_format)
+        view = await agreed(group, lambda view: view["clock"] >= 0.6 * TTL)
+        assert (view["keys"], view["format"]) == (KEYS, 3)
 
         for name in "bc":
             await group.upgrade(name)
         await group.is_upgraded()
         await skip(group, 0.1)
-        expected = 0 if release.level == 4 else 0.7 * TTL  # the lease clock starts at level 5
-        view = await agreed(group, lambda view: view["clock"] > expected)
+        view = await agreed(group, lambda view: view["clock"] > 0.7 * TTL)
         await skip(group, 0.29)
         await agreed(group, lambda later: later["clock"] >= view["clock"] + 0.29 * TTL)
         await group.running["b"].ask("delete", key="session/0")
@@ -68,4 +62,4 @@ def test_expiring_keys_of_the_release_keep_their_age_and_expire(
         await skip(group, 0.011)
         await agreed(group, lambda view: view["keys"] == view["leases"] == 1)
 
-    run(tmp_path, "abc", unpacked(release.commit, tmp_path_factory), story, patience=2)
+    run(tmp_path, "abc", unpacked(PREVIOUS.commit, tmp_path_factory), story, patience=2)

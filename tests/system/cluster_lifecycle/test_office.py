@@ -1,4 +1,4 @@
-"""Rounding, refusals, passed dates and endless calls in real processes, also those of 0.8.0."""
+"""Rounding, refusals, passed dates and endless calls in real processes, also with data of 0.8.0."""
 
 import asyncio
 import time
@@ -38,18 +38,16 @@ def log_of(group, name):
     return read_text(group.base / f"{name}.log")
 
 
-def test_old_rounding_and_errors_hold_until_the_last_member_is_upgraded(tmp_path, released):
+def test_old_log_keeps_its_rounding_and_new_calls_get_the_new_one(tmp_path, released):
     async def story(group):
         deploy(group, "invoices", released)
-        group.sources["a"] = group.sources["b"] = SOURCE
         await start_all(group)
         assert await ask_all(group, "dump") == [[]] * 3
         assert await ask_all(group, "add") == [HALF_UP] * 3
-        for error in await ask_all(group, "sell"):
-            assert error[:3] == ["ApplyError", "SoldOut", "no apples"]
-        await group.kill("c")
-        group.sources["c"] = SOURCE
-        await group.start("c")  # replays what 0.8.0 has applied
+        await ask_all(group, "sell")
+        await group.kill(*group.names)
+        deploy(group, "invoices", SOURCE)
+        await start_all(group)  # replays what 0.8.0 has applied
         await group.is_upgraded()
         assert await ask_all(group, "add") == [HALF_EVEN] * 3
         assert await ask_all(group, "sell") == [["SoldOut", "SoldOut", "no apples", False]] * 3

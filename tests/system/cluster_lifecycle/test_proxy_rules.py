@@ -18,7 +18,7 @@ from tests.support.patience import PATIENCE
 from tests.support.programs import require
 from tests.sync.helpers import until
 from tests.system.cluster_lifecycle.children import SOURCE
-from tests.system.cluster_lifecycle.releases import ALL_RELEASES, unpacked
+from tests.system.cluster_lifecycle.releases import PREVIOUS, unpacked
 from tests.system.cluster_lifecycle.served import Served
 
 pytestmark = pytest.mark.slow
@@ -102,7 +102,7 @@ def served(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
-    return unpacked(ALL_RELEASES[-1].commit, tmp_path_factory)
+    return unpacked(PREVIOUS.commit, tmp_path_factory)
 
 
 def start_proxy(name, home, address, member):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.patience import eventually
-from tests.system.cluster_lifecycle.releases import ALL_RELEASES, run, unpacked
+from tests.system.cluster_lifecycle.releases import PREVIOUS, run, unpacked
 
 
 @pytest.mark.slow
@@ -27,4 +27,4 @@ def test_released_followers_take_over_from_a_sick_master(tmp_path, tmp_path_fact
         assert [await group.count(name) for name in "abc"] == [2, 3, 4]
         assert "master 'a' raised OSError" in group.logs()
 
-    run(tmp_path, "abc", unpacked(ALL_RELEASES[-1].commit, tmp_path_factory), story)
+    run(tmp_path, "abc", unpacked(PREVIOUS.commit, tmp_path_factory), story)

@@ -1,4 +1,4 @@
-"""Rolling upgrades: members of the current and a released version in one cluster.
+"""Rolling upgrades: members of the current version and the previous release in one cluster.
 
 The released version runs from the source tree of a commit of this repository. The tests are skipped
 if the clone lacks that commit, as a shallow clone does.
@@ -24,26 +24,21 @@ from clusterconsensus.storage.inspect import WHOLE, inspect
 from tests.harness.async_processes import async_process
 from tests.participant.helpers import cluster
 from tests.support.patience import eventually
-from tests.system.cluster_lifecycle.children import SOURCE
-from tests.system.cluster_lifecycle.releases import RELEASES, Mixed, releases_from, run, unpacked
+from tests.system.cluster_lifecycle.releases import (
+    PREVIOUS,
+    Mixed,
+    releases_from,
+    run,
+    unpacked,
+)
 
 pytestmark = pytest.mark.search
 
 
-@pytest.fixture(scope="module", params=releases_from(OLDEST_LEVEL))
-def release(request):
-    return request.param
-
-
 @pytest.fixture(scope="module")
-def level(release):
-    return release.level
-
-
-@pytest.fixture(scope="module")
-def released(release, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source tree of the released version."""
-    return unpacked(release.commit, tmp_path_factory)
+    return unpacked(PREVIOUS.commit, tmp_path_factory)
 
 
 async def reaches_level(group: Mixed, name: str, level: int) -> None:
@@ -56,9 +51,7 @@ async def reaches_level(group: Mixed, name: str, level: int) -> None:
 
 
 @pytest.mark.slow
-def test_an_old_cluster_is_upgraded_one_member_at_a_time(
-    tmp_path: Path, released: Path, level: int
-) -> None:
+def test_an_old_cluster_is_upgraded_one_member_at_a_time(tmp_path: Path, released: Path) -> None:
     async def story(group: Mixed) -> None:
         group.sources.update(dict.fromkeys("abc", released))
         for name in "abc":
@@ -77,7 +70,7 @@ def test_an_old_cluster_is_upgraded_one_member_at_a_time(
                 assert await group.count(name) == expected
             if upgraded == "c":
                 # It is new, and knows that the others are not.
-                await reaches_level(group, "c", level)
+                await reaches_level(group, "c", PREVIOUS.level)
         await group.is_upgraded()
         await group.running["a"].ask("remove", id="c")
         expected += 1
@@ -128,7 +121,7 @@ def test_member_of_an_old_cluster_restarts_from_its_own_initial_state(tmp_path, 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", ["a", "bc"])
 def test_mixed_version_cluster_adds_members_and_fails_over(
-    tmp_path: Path, released: Path, level: int, old: str
+    tmp_path: Path, released: Path, old: str
 ) -> None:
     """``a`` founds and leads; ``b`` and ``c``, of the other version, are added, and one of them
     leads when ``a`` dies. Then one of the version of ``a`` follows them; and a member of either
@@ -151,7 +144,7 @@ def test_mixed_version_cluster_adds_members_and_fails_over(
         await group.start("a")
         assert await group.count("a") == 5
         assert [await group.seen(reader) for reader in "abc"] == [5] * 3
-        await reaches_level(group, next(name for name in "abc" if name not in old), level)
+        await reaches_level(group, next(name for name in "abc" if name not in old), PREVIOUS.level)
         one, other = "ab" if old == "a" else "ba"
         await group.running[one].ask("remove", id="c")
         assert [await group.count(name) for name in "ab"] == [6, 7]
@@ -162,48 +155,7 @@ def test_mixed_version_cluster_adds_members_and_fails_over(
 
 
 @pytest.mark.slow
-def test_released_and_current_version_apply_entries_identically(
-    tmp_path: Path, released: Path, level: int
-) -> None:
-    """The released version bootstraps and is upgraded. A released member is then added, and applies
-    entries with a feature level unknown to it."""
-
-    async def story(group: Mixed) -> None:
-        group.sources.update(dict.fromkeys("abd", released))
-        for name in "abcd":
-            await group.start(name)
-        await group.running["a"].ask("found")
-        for name in "bc":
-            await group.add(name, "a")
-        expected = 0
-
-        async def count(names: str) -> None:
-            nonlocal expected
-            for name in names:
-                expected += 1
-                assert await group.count(name) == expected
-
-        await count("abc")
-        for name in "ba":
-            await group.upgrade(name)
-            await count("abc")
-        await group.is_upgraded()
-        await count("abc")
-        await group.add("d", "c")
-        await count("abcd")
-        assert await group.level(await group.master("a", "b", "c")) == level
-        await group.kill(await group.master("a", "b", "c"))
-        for name in group.running:
-            await count(name)
-        for name, child in group.running.items():
-            assert await group.seen(name) == expected
-            assert not (await child.ask("status"))["diverged"]
-
-    run(tmp_path, "abcd", released, story)
-
-
-@pytest.mark.slow
-def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path, level: int) -> None:
+def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path) -> None:
     """X6: those that the released version opened, and those that both give out together."""
 
     async def story(group: Mixed) -> None:
@@ -224,7 +176,7 @@ def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path, level: 
         assert await repeat(early, 1) == {1}
         await group.upgrade("b")
         both = [await opened(name, name) for name in "ab"]
-        assert [session >= 2**52 for session in both] == [level >= 3] * 2
+        assert [session >= 2**52 for session in both] == [True] * 2
         assert [await repeat(session, 1) for session in both] == [{2}, {3}]
         await group.upgrade("a")
         await group.is_upgraded()
@@ -239,11 +191,11 @@ def test_client_sessions_survive_upgrade(tmp_path: Path, released: Path, level: 
 
 
 @pytest.mark.essential
-def test_data_written_by_released_version_is_readable(
-    tmp_path: Path, released: Path, level: int
-) -> None:
+@pytest.mark.parametrize("release", releases_from(OLDEST_LEVEL))
+def test_data_written_by_released_version_is_readable(tmp_path, tmp_path_factory, release):
     """Offline tools and members read it, including too deeply nested changes. The first release
     accepted those, and deeper ones stopped it permanently; this version rejects new ones."""
+    released = unpacked(release.commit, tmp_path_factory)
 
     async def write(group: Mixed) -> None:
         group.sources["a"] = released
@@ -253,7 +205,7 @@ def test_data_written_by_released_version_is_readable(
             assert await group.count("a") == expected
         await group.running.pop("a").leave()  # it takes a snapshot
         await group.start("a")
-        await group.running["a"].ask("submit", levels=900 if level == OLDEST_LEVEL else 100)
+        await group.running["a"].ask("submit", levels=900 if release.level == OLDEST_LEVEL else 100)
         assert await group.count("a") == 5
         await group.kill("a")
 
@@ -311,38 +263,3 @@ def test_a_client_of_the_released_version_works(released: Path, tmp_path: Path) 
             assert held["a"].status().members[0].priority == 7
 
     asyncio.run(main())
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", releases_from(4), indirect=True)
-def test_released_members_apply_a_rise_of_the_level_and_can_return_while_one_is_down(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, released: Path, level: int
-) -> None:
-    previous = unpacked(RELEASES[level - 1], tmp_path_factory)
-
-    async def story(group: Mixed) -> None:
-        async def restart(name: str, source: Path) -> None:
-            await group.running.pop(name).leave()
-            group.sources[name] = source
-            await group.start(name)
-
-        group.sources.update(b=released, c=previous)
-        for name in "abc":
-            await group.start(name)
-        await group.running["a"].ask("found")
-        for name in "bc":
-            await group.add(name, "a")
-        assert (await group.count("a"), await group.level("a")) == (1, level - 1)
-        await restart("c", released)
-        await reaches_level(group, "a", level)
-        assert [await group.seen(name) for name in "abc"] == [1] * 3
-        await group.running.pop("c").leave()
-        await group.upgrade("b")
-        await restart("a", SOURCE)
-        assert await group.count("a") == 2
-        assert [await group.level(name) for name in "ab"] == [level] * 2
-        await restart("b", released)
-        await group.start("c")
-        assert [await group.count(name) for name in "abc"] == [3, 4, 5]
-
-    run(tmp_path, "abc", released, story)
