@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 import traceback
+from datetime import UTC, datetime
 
 import django
 from django.conf import settings
@@ -122,6 +123,7 @@ def celery_with_worker(queues):
         task_acks_late=True,
         beat_schedule={"tick": {"task": "echo", "schedule": 1, "args": ["tick"]}},
     )
+    app.now = lambda: datetime.fromtimestamp(time.time(), UTC)  # ``time.time`` may be moved
     app.set_default()
 
     @app.task(name="echo")
