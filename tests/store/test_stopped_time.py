@@ -105,12 +105,12 @@ async def test_one_wrong_clock_expires_nothing_early(rig, skew, wrong, started):
     store, *_ = await rig.cluster("abc")
     await store.put("before", "", ttl=DAY)
     store, *_ = await restart(rig, 1000, started, **{wrong: skew})
-    ends_at = rig.world.now + 20
-    for key in "xy":
-        await store.put(key, "", ttl=20)
-        await asyncio.sleep(0.5)
+    ends_at = rig.world.now + 45
+    await store.put("dated", "", ttl=45)
+    await asyncio.sleep(25)
+    await store.put("undated", "", ttl=20)
     store, *_ = await restart(rig, 1, **{wrong: 0})
-    await asyncio.sleep(ends_at - rig.world.now)
+    await asyncio.sleep(ends_at - 0.1 - rig.world.now)
     assert (await store.range()).count == 3
     await asyncio.sleep(15)
     assert (await store.range()).count == 1
