@@ -35,7 +35,7 @@ def find_unset(value: object) -> Unset:
     groups: dict[tuple[str, ...], list[Path]] = {}
     for path, model in models_in(value):
         given = model.model_fields_set
-        if names := tuple(name for name in type(model).model_fields if name not in given):
+        if names := tuple(name for name in vars(model) if name not in given):
             groups.setdefault(names, []).append(path)
     return list(groups.items())
 
@@ -60,6 +60,8 @@ def models_in(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
         return
     if is_model(kind):
         yield path, value
+        if is_flat(vars(value)):
+            return
     for step, part in _parts(value):
         if type(part) not in SIMPLE:
             yield from models_in(part, (*path, step))

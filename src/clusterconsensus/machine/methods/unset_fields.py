@@ -41,4 +41,4 @@ def split_unset(named: Any) -> tuple[Any, Unset]:
 
 def by_step(args: Sequence[object], named: Mapping[str, object]) -> dict[int | str, object]:
     """Return the arguments of a call by their index or name, like ``Method.given_values``."""
-    return {**dict(enumerate(args)), **named}
+    return dict([*enumerate(args), *named.items()])

@@ -1,0 +1,205 @@
+"""An edit must not give a stored enum value, position, tag or key another meaning."""
+
+import io
+import sys
+from types import ModuleType
+
+import msgspec
+import pytest
+
+from clusterconsensus import ReplayError
+from clusterconsensus.machine.methods.guard import objection
+from clusterconsensus.machine.snapshots.attributes import METADATA_KEY
+from clusterconsensus.runtime.versions.replay import records
+from clusterconsensus.storage.files import RealFiles
+from tests.machine.defaults import CODEC, sent
+from tests.machine.deploys import LOG_ONLY, content, reopen
+from tests.participant.helpers import STEADY, cluster, run
+
+SOURCE = """
+import collections, dataclasses, enum, typing
+import attrs, msgspec, pydantic
+from enum import Enum, Flag, IntEnum, IntFlag, StrEnum
+from typing import Any, Literal, NamedTuple
+from clusterconsensus import Machine
+
+{types}
+
+@dataclasses.dataclass
+class Box:
+    held: T
+
+class Model(pydantic.BaseModel, arbitrary_types_allowed=True):
+    held: T
+
+class Shop(Machine):
+    value: {annotation} = None
+
+    def take(self, value: {parameter}) -> None:
+        self.value = value
+"""
+
+
+def editions(types, annotation="T | None", parameter="T"):
+    """Yield two classes, with the left and then the right side of each ``<old¦new>``."""
+    for side in (0, 1):
+        head, *rest = types.split("<")
+        parts = (each.partition(">") for each in rest)
+        text = head + "".join(both.split("¦")[side] + tail for both, _, tail in parts)
+        module = sys.modules["coded_application"] = ModuleType("coded_application")
+        exec(SOURCE.format(types=text, annotation=annotation, parameter=parameter), vars(module))
+        yield module
+
+
+def loaded(module, snapshot):
+    shop = module.Shop()
+    shop.install(io.BytesIO(snapshot))
+    return shop
+
+
+INSERTED = "T = Enum('Plan', 'FREE <¦STARTER> PRO')"
+SWAPPED = "class T(NamedTuple):\n <payer¦payee>: str\n <payee¦payer>: str"
+TAGGED = "class A(msgspec.Struct, tag={}): pass\nclass {}(msgspec.Struct, tag={}): pass\n"
+MOVED = [
+    INSERTED,
+    "T = IntEnum('Plan', 'FREE <OLD¦> PRO')",
+    "T = Flag('Scope', '<¦ADMIN> READ WRITE')",
+    "T = IntFlag('Scope', {'READ': 1, 'WRITE': <2¦4>})",
+    "T = StrEnum('Side', {'BUY': '<b¦s>', 'SELL': '<s¦b>'})",
+    "T = Enum('<Plan¦Tier>', 'FREE <¦STARTER> PRO <OLD¦>')",
+    "T = Enum('Plan', 'FREE <¦STARTER> PRO', module='<a¦b>')",
+    "T = pydantic.RootModel[Literal[Enum('Plan', 'FREE <¦STARTER> PRO').PRO]]",
+    SWAPPED,
+    "T = NamedTuple('<Line¦Row>', [('cents', int), <¦('tax', int),> ('rebate', int)])",
+    "T = collections.namedtuple('Line', 'cents <tax¦> rebate')",
+    TAGGED.format("<1¦2>", "B", "<2¦1>") + "T = A | B",
+    TAGGED.format(1, "B", "<2¦3>") + "class N(msgspec.Struct, tag=2): pass\nT = A | B <¦| N>",
+    "class T(msgspec.Struct, rename={'to': '<a¦b>', 'by': '<b¦a>'}):\n to: str\n by: str",
+]
+HARMLESS = [
+    "T = Enum('Plan', 'FREE <PRO¦PLUS> TEAM <¦MAX>')",
+    "T = Enum('<Size¦Tier>', 'SMALL LARGE <HUGE¦>')",
+    "T = Enum('Zone', {'EAST': 1, <¦'NORTH': 9,> 'WEST': 2, 'DEFAULT': <1¦2>})",
+    "T = Enum('Zone', {<¦'ORIENT': 1,> 'EAST': 1})",
+    "T = StrEnum('Unit', '<MINUTE BYTE¦BYTE CALL MINUTE>')",
+    "T = Flag('Scope', {'READ': 1, 'WRITE': 2, <¦'ERASE': 4,> 'ALL': <3¦7>})",
+    "class T(Enum):\n A = '<a¦A>'\n _missing_ = classmethod(lambda cls, value: cls.A)",
+    "class T(Enum):\n <OLD = 1¦>\n OTHER = 2\n _missing_ = classmethod(lambda cls, _: cls.OTHER)",
+    "T = tuple[Enum('Status', 'OPEN DONE', module='a'), <int¦Enum('Status', 'NEW OPEN DONE')>]",
+    "class T(NamedTuple):\n cents: int\n <discount¦rebate>: int\n <¦tax: int = 0>",
+    TAGGED.format(1, "<B¦C>", 2) + "T = A | <B¦C>",
+    TAGGED.format("<True¦'A2'>", "<B¦Old>", "<'B'¦'A'>") + "T = A | <B¦Old>",
+]
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("types", MOVED)
+def test_snapshot_is_refused_if_a_code_has_moved(types):
+    old, new = editions(types, parameter="Any")
+    with pytest.raises(TypeError, match=r"Shop\.value .* would be read as"):
+        loaded(new, old.Shop().snapshot())
+
+
+@pytest.mark.parametrize("types", HARMLESS)
+def test_edit_that_moves_no_code_is_accepted(types):
+    old, new = editions(types)
+    assert loaded(new, old.Shop().snapshot()).value is None
+
+
+@pytest.mark.parametrize("annotation", ["dict[T, int]", "list[Box]", "Model", "set[tuple[int, T]]"])
+def test_enum_is_found_wherever_it_is_annotated(annotation):
+    for attribute, parameter in ((f"{annotation} | None", "Any"), ("Any", annotation)):
+        old, new = editions(INSERTED, attribute, parameter)
+        with pytest.raises(TypeError, match=r"Plan\.PRO would be read as STARTER"):
+            loaded(new, old.Shop().snapshot())
+
+
+def test_enum_without_an_annotation_is_checked():
+    modules = editions("T = Plan = Enum('Plan', 'FREE <¦STARTER> PRO')", "Any", "Any")
+    old = next(modules)
+    shop = old.Shop()
+    shop.value = {"acme": old.Plan.PRO}
+    snapshot = shop.snapshot()
+    assert loaded(old, snapshot).value == shop.value
+    with pytest.raises(TypeError, match=r"Plan\.PRO would be read as STARTER"):
+        loaded(next(modules), snapshot)
+
+
+@pytest.mark.parametrize(("types", "plain"), [(SWAPPED, ["ada", "bob"])])
+def test_logged_call_is_refused_if_a_code_has_moved(types, plain):
+    old, new = editions(types)
+    call = sent(old.Shop(), ["take", [plain], {}])
+    assert not objection(old.Shop(), CODEC, *call)
+    assert "would be read as" in objection(new.Shop(), CODEC, *call)
+
+
+def test_named_tuples_in_data_without_tables_are_checked():
+    old, new = editions(SWAPPED)
+    snapshot = msgspec.msgpack.decode(old.Shop().snapshot())
+    snapshot[METADATA_KEY] = {"value": snapshot[METADATA_KEY]["value"] | {"codes": []}}
+    with pytest.raises(TypeError, match=r"T\.payer would be read as payee"):
+        loaded(new, msgspec.msgpack.encode(snapshot))
+    data, signatures = sent(old.Shop(), ["take", [["ada", "bob"]], {}])
+    items = msgspec.msgpack.decode(signatures)
+    items.pop("take%", None)
+    assert "would be read as" in objection(new.Shop(), CODEC, data, msgspec.msgpack.encode(items))
+
+
+def test_array_like_struct_keeps_its_values_after_a_reordering():
+    old, new = editions(SWAPPED.replace("NamedTuple", "msgspec.Struct, array_like=True"))
+    shop = old.Shop()
+    shop.value = old.T(payer="ada", payee="bob")
+    assert loaded(new, shop.snapshot()).value == new.T(payer="ada", payee="bob")
+
+
+def test_pydantic_aliases_do_not_decide_what_is_loaded():
+    fields = (
+        " payer: str = pydantic.Field(alias='<a¦b>')\n payee: str = pydantic.Field(alias='<b¦a>')"
+    )
+    old, new = editions(f"class T(pydantic.BaseModel, serialize_by_alias=True):\n{fields}")
+    shop = old.Shop()
+    shop.value = old.T(a="ada", b="bob")
+    assert loaded(new, shop.snapshot()).value.payer == "ada"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [STEADY, LOG_ONLY], ids=["snapshot", "log"])
+def test_start_is_refused_and_the_previous_class_still_has_its_data(tmp_path, settings):
+    old, new = editions(INSERTED)
+
+    async def main():
+        async with cluster(tmp_path, "a", state=old.Shop(), settings=settings) as members:
+            await members["a"].call(old.Shop.take, old.T.PRO)
+        before = content(tmp_path)
+        with pytest.raises(ReplayError, match=r"Plan\.PRO would be read as STARTER. Give each"):
+            await reopen(tmp_path, new.Shop(), vars)
+        assert content(tmp_path).keys() == before.keys()
+        assert await reopen(tmp_path, old.Shop(), lambda shop: shop.value.name) == "PRO"
+
+    run(main())
+
+
+@pytest.mark.slow
+def test_directory_without_tables_gets_them_at_the_next_start(tmp_path, caplog):
+    old, new = editions(INSERTED)
+    files, directory = RealFiles(), str(tmp_path / "a")
+
+    def forget_tables():
+        program = records.read(files, f"{directory}/{records.PROGRAM}", records.Program)
+        program = msgspec.structs.replace(program, codes=None)
+        records.write(files, directory, records.PROGRAM, program, sync=False)
+
+    async def main():
+        async with cluster(tmp_path, "a", state=old.Shop(), settings=LOG_ONLY):
+            pass
+        forget_tables()
+        await reopen(tmp_path, old.Shop(), vars, LOG_ONLY)
+        with pytest.raises(ReplayError, match=r"cannot start in .* would be read as"):
+            await reopen(tmp_path, new.Shop(), vars, LOG_ONLY)
+        assert "did not record" not in caplog.text
+        forget_tables()
+        with pytest.raises(ReplayError, match="initial state"):  # which still has its tables
+            await reopen(tmp_path, new.Shop(), vars, LOG_ONLY)
+        assert "If members of Plan have other values now" in caplog.text
+
+    run(main())
