@@ -30,6 +30,7 @@ from bench.compare.store import scenarios
 from bench.compare.store.deployments import VARIANTS
 from bench.compare.tasks import scenarios as tasks
 from bench.compare.web import scenarios as web
+from bench.engine.atomic import run as atomic
 from bench.engine.cluster import run as ours
 from bench.engine.growth import run as growth
 from bench.engine.limits import run as limits
@@ -81,6 +82,7 @@ STAGES = (
     "growth",
     "service",
     "watches",
+    "atomic",
     "history",
     "restart",
     "expiry",
@@ -192,6 +194,7 @@ class Benchmark:
             "overload": self._overload,
             "service": self._service,
             "watches": self._watches,
+            "atomic": self._atomic,
             "history": self._history,
             "pauses": self._pauses,
             "disk_crash": self._disk_crash,
@@ -261,6 +264,9 @@ class Benchmark:
 
     def _watches(self, path: Path) -> None:
         watches.measure(self.figures, path, quick=self._plan.rounds == 1)
+
+    def _atomic(self, path: Path) -> None:
+        atomic.measure(self.figures, path, self._plan.load_seconds)
 
     def _history(self, path: Path) -> None:
         history.measure(self.figures, path, quick=self._plan.rounds == 1, brief=self._plan.brief)

@@ -119,11 +119,11 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         else {},
         expiring_clients=expiring_clients,
         state_class="" if applier.ownership is None else type(applier.state).__name__,
-        methods=_methods(applier),
+        methods=_methods(applier, parts.environment.wall_seconds()),
     )
 
 
-def _methods(applier: Applier) -> dict[str, MethodStatistics]:
+def _methods(applier: Applier, wall_seconds: float) -> dict[str, MethodStatistics]:
     """Return the counts of a ``Machine``'s methods.
 
     A method without calls is listed too, or an alert on an increase would miss its first exception.
@@ -139,6 +139,7 @@ def _methods(applier: Applier) -> dict[str, MethodStatistics]:
             calls=applier.method_calls[name],
             refusals=applier.method_refusals[name],
             exceptions=applier.method_exceptions[name],
+            slowness=applier.guard.runner.slowness(name, wall_seconds) if applier.guard else "",
         )
         for name in applier.last_calls
         if name in applier.method_calls

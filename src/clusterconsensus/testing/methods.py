@@ -10,6 +10,8 @@ from typing import ParamSpec, TypeVar
 
 from clusterconsensus.codec import MsgpackCodec, result_encoder
 from clusterconsensus.machine import Machine, call
+from clusterconsensus.machine.atomic.runner import Encoded, Runner
+from clusterconsensus.machine.base import execute, resolve
 from clusterconsensus.state import Context, chosen_version
 from clusterconsensus.util.clean_context import clean_context
 
@@ -50,6 +52,14 @@ def with_context(
     function = method.__func__
     version_in_force = chosen_version(machine, version)
     codec = MsgpackCodec()
+    encode = result_encoder(codec)
+
+    def apply(change: object, context: Context) -> bytes:
+        if not machine.__atomic_since__:
+            return encode(machine.apply(change, context))
+        runner = Runner(encode)  # a failure here is undone too
+        returned = execute(machine, *resolve(machine, change), context, runner)
+        return returned.data if type(returned) is Encoded else encode(returned)
 
     def run(*arguments: P.args, **named: P.kwargs) -> ResultT:
         described, change = call(machine, function, arguments, named)
@@ -63,8 +73,8 @@ def with_context(
             version=version_in_force,
         )
         logged = codec.decode_change(codec.encode_change(change))
-        returned = clean_context().run(machine.apply, logged, context)
-        result: ResultT = described.result(codec.decode_result(result_encoder(codec)(returned)))
+        data = clean_context().run(apply, logged, context)
+        result: ResultT = described.result(codec.decode_result(data))
         return result
 
     return run

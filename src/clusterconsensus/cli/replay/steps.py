@@ -32,6 +32,7 @@ def replay(origin: str, edit: Edit) -> Report:
         comparison = _compare_exactly(edit, newest)
         if not comparison.report.difference:
             comparison = _compare_samples(edit, origin, oldest, comparison)
+        comparison.try_views()
         duties = DutyCheck(edit, comparison, newest)
         duties.check_deploy()
         comparison.try_new_version()

@@ -16,9 +16,10 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Protocol, TypeVar
 
-from clusterconsensus.calls import outcomes
+from clusterconsensus.calls import outcomes, refusals
 from clusterconsensus.errors import ApplyError, ConsensusError, InvalidChangeError, OverloadedError
 from clusterconsensus.machine import Machine, call
+from clusterconsensus.machine.base import attributes_of
 from clusterconsensus.machine.methods.outboxes import (
     Outbox,
     checksum_of_item,
@@ -108,6 +109,8 @@ class _Progress:
     """Whether that body has run since the action began, perhaps for a former master's result."""
     is_added_again: bool = False
     """Whether the outbox's method has answered the last result by adding the key again."""
+    is_undone: bool = False
+    """Whether the method of an atomic class has raised for the item, which is still pending."""
     has_logged_error: bool = False
     """Whether the item's exception has been logged as that of a stuck item."""
 
@@ -123,6 +126,7 @@ class _Progress:
         """Treat the next item that has this key as new work."""
         self.since = None
         self.problem = ""
+        self.is_undone = False
         self.has_logged_error = False
 
     def begin(self, activity: str, now: float) -> None:
@@ -229,6 +233,8 @@ class Dispatcher:
             pending=len(self._items()),
             has_handler=self._handler is not None,
             method=self._outbox.method,
+            is_atomic=self._is_atomic(),
+            undone=sum(each.is_undone for each in self._taken.values() if self._member.is_master),
             performed=self._performed,
             failures=self._failures,
             consecutive_failures=self._consecutive_failures,
@@ -236,6 +242,10 @@ class Dispatcher:
             oldest=oldest.name if oldest else "",
             problem=oldest.problem_at(self._driver.clock()) if oldest else "",
         )
+
+    def _is_atomic(self) -> bool:
+        declaration = attributes_of(type(self._machine)).atomic
+        return declaration.is_in_force(self._driver.parts.applier.version)
 
     def _oldest(self) -> tuple[_Progress | None, float]:
         """Return the item that this master has tried for longest, and for how many seconds."""
@@ -480,21 +490,33 @@ class Dispatcher:
                     "the cluster has rejected the call with its result",
                     "has performed %s, and will submit its result again: %s",
                 ) from error
+            was_undone = self._is_atomic() and not refusals.received(error)
+            if was_undone and self._is_pending(progress.key, item):
+                if not progress.is_undone:
+                    progress.is_undone = True
+                    self._log_exception("has performed and kept", progress, error)
+                raise _AttemptError(
+                    f"its method {self._outbox.method} has raised {printable(error.kind)}",
+                    "has performed %s, and will submit its result again: %s",
+                ) from error
             # The item is gone, and the call has no other caller, so each such error is logged.
-            self._driver.parts.logger.error(
-                "the outbox %s has performed and removed %s, but its method %s failed: %s",
-                self._outbox.attribute,
-                progress.name,
-                self._outbox.method,
-                printable(error, LONGEST_ERROR),
-                exc_info=error,
-            )
+            self._log_exception("has performed and removed", progress, error)
         else:
             if progress.has_method_run:  # otherwise an earlier call has changed or removed the item
                 self._performed += 1
                 self._consecutive_failures = 0
 
     # -- reports
+
+    def _log_exception(self, effect: str, progress: _Progress, error: ApplyError) -> None:
+        self._driver.parts.logger.error(
+            f"the outbox %s {effect} %s, but its method %s failed: %s",
+            self._outbox.attribute,
+            progress.name,
+            self._outbox.method,
+            printable(error, LONGEST_ERROR),
+            exc_info=error,
+        )
 
     def _warn_if_dropped(self, progress: _Progress) -> None:
         """Warn if a performed item is gone, although no result was recorded for it."""

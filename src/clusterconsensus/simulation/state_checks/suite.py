@@ -17,10 +17,10 @@ from clusterconsensus.simulation.machine_calls import with_omitted_fields
 from clusterconsensus.simulation.state_checks.apply import FoundError, draw, place_in_log
 from clusterconsensus.simulation.state_checks.determinism import compare_processes
 from clusterconsensus.simulation.state_checks.findings import Finding, Findings
+from clusterconsensus.simulation.state_checks.raising import check_raising
 from clusterconsensus.simulation.state_checks.result_checks import (
     Trial,
     check_live_results,
-    check_raising,
     check_results,
     check_second_instance,
     check_sentinels,

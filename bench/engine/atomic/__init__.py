@@ -1,0 +1,1 @@
+"""Measures what an atomic class costs beside a plain one."""

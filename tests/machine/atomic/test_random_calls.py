@@ -1,0 +1,74 @@
+"""Random calls of an atomic class end as those of a twin that is restored from a deep copy."""
+
+from collections import OrderedDict, deque
+
+import pytest
+
+from clusterconsensus.machine.atomic import journal, layouts, plan, table
+from tests.machine.atomic.random_calls import compare_with_twin
+from tests.support.searches import how_many
+
+CALLS = 60
+
+
+@pytest.mark.search
+@pytest.mark.essential
+@pytest.mark.parametrize("batch", range(how_many(2, 100)))
+def test_failed_call_changes_nothing_and_successful_call_equals_the_plain_one(batch):
+    for seed in range(5 * batch, 5 * batch + 5):
+        compare_with_twin(seed, CALLS)
+
+
+def without_restoring(saver):
+    return lambda value, steps: saver(value, [])
+
+
+def forget(kind):
+    return lambda patch: patch.setitem(
+        layouts._CONTAINERS, kind, without_restoring(layouts._CONTAINERS[kind])
+    )
+
+
+def replace(owner, name, fault):
+    return lambda patch: patch.setattr(owner, name, fault)
+
+
+def restore_without_order(items, saved):
+    for key in items.keys() - saved.keys():
+        del items[key]
+    dict.update(items, saved)
+
+
+def write_through(self, key, value):
+    self._gone.discard(key)
+    self._rows[key] = value
+
+
+FAULTS = {
+    **{kind.__name__: forget(kind) for kind in (list, OrderedDict, deque, set, bytearray)},
+    "order of a dict": replace(layouts, "_restore_dict", restore_without_order),
+    "slots": replace(layouts, "_slots_saver", lambda slots: lambda record, steps: ()),
+    "replaced __dict__": replace(
+        layouts, "_restore_attributes", lambda record, saved: layouts._restore_dict(*saved)
+    ),
+    "content of a tuple": lambda patch: patch.setitem(layouts._CONTAINERS, tuple, lambda *_: ()),
+    "parts of a frozen record": replace(
+        plan, "_is_immutable", lambda hint: isinstance(hint, type) and hint.__module__ != "typing"
+    ),
+    "nested objects": replace(journal, "_are_atoms", lambda kinds: True),
+    "scan of a table": replace(table.Table, "_saving", lambda self, values, has_pairs: values),
+    "write of a table": replace(table.Table, "__setitem__", write_through),
+    "commit of a table": replace(
+        table.Pending, "commit", lambda self: self.rows.update(self.added)
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", FAULTS)
+def test_planted_fault_is_found(fault, monkeypatch):
+    monkeypatch.setattr(layouts, "_layouts", {})
+    FAULTS[fault](monkeypatch)
+    with pytest.raises(AssertionError):  # noqa: PT012
+        for seed in range(40):
+            compare_with_twin(seed, CALLS)
