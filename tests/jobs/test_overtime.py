@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from clusterconsensus.jobs import Jobs, TaskFailedError
+from clusterconsensus.jobs import Jobs, TaskFailedError, functions
 from clusterconsensus.jobs.tasks import execution
 from clusterconsensus.store import Entry
 from clusterconsensus.store.running.executor import overtime_after
@@ -22,6 +22,7 @@ LIMIT = 0.02
 @pytest.fixture
 def jobs(monkeypatch):
     monkeypatch.setattr(execution, "MARGIN_SECONDS", 0.01)
+    monkeypatch.setattr(functions, "HELD_CHECK_SECONDS", 0.005)
     with BlockingTemporaryStore() as store:
         yield Jobs(store, grace=PATIENCE)
 
