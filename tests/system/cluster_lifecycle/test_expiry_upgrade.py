@@ -58,7 +58,7 @@ def test_expiring_keys_of_the_release_keep_their_age_and_expire(tmp_path, tmp_pa
         await agreed(group, lambda later: later["clock"] >= view["clock"] + 0.29 * TTL)
         await group.running["b"].ask("delete", key="session/0")
         view = await agreed(group, lambda view: view["keys"] < KEYS)
-        assert (view["keys"], view["leases"], view["format"]) == (KEYS - 1, KEYS - 1, 3)
+        assert (view["keys"], view["leases"], view["format"]) == (KEYS - 1, KEYS - 1, 4)
         await skip(group, 0.011)
         await agreed(group, lambda view: view["keys"] == view["leases"] == 1)
 
