@@ -125,7 +125,7 @@ def test_enum_without_an_annotation_is_checked():
         loaded(next(modules), snapshot)
 
 
-@pytest.mark.parametrize(("types", "plain"), [(SWAPPED, ["ada", "bob"])])
+@pytest.mark.parametrize(("types", "plain"), [(INSERTED, 2), (SWAPPED, ["ada", "bob"])])
 def test_logged_call_is_refused_if_a_code_has_moved(types, plain):
     old, new = editions(types)
     call = sent(old.Shop(), ["take", [plain], {}])
@@ -141,7 +141,7 @@ def test_named_tuples_in_data_without_tables_are_checked():
         loaded(new, msgspec.msgpack.encode(snapshot))
     data, signatures = sent(old.Shop(), ["take", [["ada", "bob"]], {}])
     items = msgspec.msgpack.decode(signatures)
-    items.pop("take%", None)
+    del items["take%"]
     assert "would be read as" in objection(new.Shop(), CODEC, data, msgspec.msgpack.encode(items))
 
 
