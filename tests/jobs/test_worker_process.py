@@ -52,9 +52,10 @@ class Worker(contextlib.ExitStack):
         self._locks, self._thread = self.enter_context((folder / "locks").open("w+b")), Mock()
         for module in (process, process_job, time_limit):
             monkeypatch.setattr(module, "steady_seconds", now)
-        for module in (process, pool_child, threads_child):
-            imitate(monkeypatch, module, "os", "register_at_fork", kill=self.kill)
+        imitate(monkeypatch, process, "os", kill=self.kill)
+        monkeypatch.setattr(process, "reset_in_children", Mock())
         for module in (pool_child, threads_child):
+            imitate(monkeypatch, module, "os", "register_at_fork", kill=self.kill)
             imitate(monkeypatch, module, "threading", Thread=self._thread)
         imitate(monkeypatch, process, "signal", signal=self.handlers.__setitem__)
         monkeypatch.setattr(process, "ExitDeadline", self.deadline)
@@ -147,7 +148,7 @@ async def test_signal_is_handled_where_the_system_allows_it(cluster, worker, mon
     worker.connect(cluster, None).queue("q")(sleep)
     serving = await worker.start()
     assert not (worker.handlers if system == "gevent" else worker.loop_handlers)
-    assert process.os.register_at_fork.called == (system == "gevent")
+    assert process.reset_in_children.called == (system == "gevent")
     (worker.handlers | worker.loop_handlers)[SIGINT]()
     assert await serving == 0
 
@@ -167,9 +168,9 @@ async def test_failed_loop_fails_the_worker(cluster, worker, role):
 async def test_fork_of_a_job_has_default_handlers_and_reports_nothing(cluster, worker):
     worker.connect(cluster, "threads").queue("q")(sleep)
     serving = await worker.start()
-    for module in (process, threads_child):
-        module.os.register_at_fork.call_args.kwargs["after_in_child"]()
-    assert (worker.handlers, RunningJob.observer) == ({SIGTERM: SIG_DFL, SIGINT: SIG_DFL}, None)
+    assert set(*process.reset_in_children.call_args.args) == {SIGTERM, SIGINT}
+    threads_child.os.register_at_fork.call_args.kwargs["after_in_child"]()
+    assert RunningJob.observer is None
     worker.hear(b".")
     await serving
 

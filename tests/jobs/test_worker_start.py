@@ -48,7 +48,7 @@ def life(monkeypatch):
     imitate(monkeypatch, threads_child, "process_tree", "prctl")
     imitate(monkeypatch, threads_child, "faulthandler", "register")
     imitate(monkeypatch, process, "faulthandler", "enable", is_enabled=lambda: False)
-    imitate(monkeypatch, process, "logging", "basicConfig")
+    imitate(monkeypatch, process, "loggers", "log_to_stderr")
     imitate(monkeypatch, process, "asyncio", run=lambda status: status)
     imitate(monkeypatch, process, "sys", stdout=None)
     monkeypatch.setattr(RunningJob, "observer", None)
@@ -183,7 +183,7 @@ def test_worker_prepares_its_output_for_a_crash_whatever_its_streams_are(monkeyp
     with io.TextIOWrapper(io.BytesIO()) as process.sys.stdout:
         assert serve(jobs_with(), None, None) == 7
         assert process.sys.stdout.line_buffering
-    process.logging.basicConfig.assert_called_once_with(level=logging.INFO, format=ANY)
+    process.loggers.log_to_stderr.assert_called_once()
     assert (Executor.flushes_output, logger.disabled) == (True, False)
     process.faulthandler.is_enabled = lambda: True
     assert (serve(jobs_with(), None, None), process.faulthandler.enable.call_count) == (7, 1)
