@@ -97,3 +97,15 @@ def test_body_that_another_server_has_dropped_is_no_empty_request(headers):
     run(ClientApi({"shop": handler}.get)(scope, receive, send))
     assert (sent[0]["status"], handler.asked) == (400, [])
     assert b"dropped the request's body" in sent[1]["body"]
+
+
+@pytest.mark.parametrize("offer", [b"", HTTP2])
+def test_body_of_a_connect_request_is_not_served_as_a_request(offer):
+    async def main():
+        async with listening(echo) as held, raw(held.address) as client:
+            await client.say(post(GET, offer).replace(b"POST", b"CONNECT"))
+            assert " 501 " in await client.head()
+            client.writer.write_eof()
+            assert await client.rest() == b"this server is no proxy\n"
+
+    run(main())
