@@ -5,7 +5,7 @@ import io
 import itertools
 import re
 import threading
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -288,3 +288,35 @@ def test_row_that_a_query_has_built_can_be_saved():
         session.add_all(copy_of_result([Row(7)], Bank()))
         assert session.scalars(sqlalchemy.select(Row.id)).all() == [7]
     engine.dispose()
+
+
+@pytest.mark.parametrize(
+    "wrap", [lambda x: ChainMap({}, {0: x}), lambda x: UserDict({0: x}), lambda x: UserList([x])]
+)
+def test_standard_wrapper_around_a_part_of_the_state_is_copied(wrap):
+    account = Account([100])
+    result = copy_of_result(wrap(account), Bank())
+    account.cents.clear()
+    assert (type(result), result) == (type(wrap(account)), wrap(Account([100])))
+
+
+def test_record_whose_constructor_needs_arguments_is_copied():
+    @dataclass
+    class Checked:
+        cents: list[int]
+
+        def __new__(cls, cents):
+            return super().__new__(cls)
+
+    record = Checked([100])
+    result = copy_of_result(record, Bank())
+    record.cents.clear()
+    assert result == Checked([100])
+
+
+def test_exception_that_is_a_dataclass_can_be_returned():
+    @dataclass
+    class ShortError(Exception):
+        cents: int
+
+    assert copy_of_result([ShortError(cents=1)], Bank()) == [ShortError(cents=1)]

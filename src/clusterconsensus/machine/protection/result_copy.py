@@ -10,7 +10,7 @@ value is not limited, and shared parts and cycles are kept.
 from __future__ import annotations
 
 import itertools
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import ChainMap, Counter, OrderedDict, UserDict, UserList, defaultdict, deque
 from collections.abc import Callable, Iterator
 from copy import copy, deepcopy
 from datetime import datetime
@@ -209,18 +209,18 @@ class _Copier:
     # -- other objects
 
     def copy_deeply(self, value: Any) -> Any:
-        return deepcopy(value)
+        try:
+            return deepcopy(value)
+        except Exception:  # it is more than data, such as an exception or an object with a lock
+            if self._machine is None:
+                raise
+            return value
 
     def copy_if_declared(self, value: Any) -> Any:
-        if self._machine is None:
-            return self.copy_deeply(value)
         kind: Any = type(self._machine)
-        if _declared_classes(kind).isdisjoint(type(value).__mro__):
+        if self._machine is not None and _declared_classes(kind).isdisjoint(type(value).__mro__):
             return value
-        try:
-            return self.copy_deeply(value)
-        except Exception:  # it is more than data, such as an object with a lock
-            return value
+        return self.copy_deeply(value)
 
 
 _Method = Callable[[_Copier, Any], Any]
@@ -232,12 +232,12 @@ _METHODS: dict[type, _Method] = {
     **dict.fromkeys((type({}.keys()), type(OrderedDict().keys())), _Copier.copy_keys),
     **dict.fromkeys((type({}.values()), type(OrderedDict().values())), _Copier.copy_values),
     **dict.fromkeys((type({}.items()), type(OrderedDict().items())), _Copier.copy_items),
+    **dict.fromkeys((ChainMap, UserDict, UserList, SimpleNamespace), _Copier.copy_attributes),
     **dict.fromkeys(_ENDLESS, _Copier.keep),
     tuple: _Copier.copy_tuple,
     bytearray: _Copier.copy_deeply,
     memoryview: _Copier.copy_memory,
     MappingProxyType: _Copier.copy_proxy,
-    SimpleNamespace: _Copier.copy_attributes,
 }
 
 
@@ -261,7 +261,9 @@ def _method_for(kind: Any) -> _Method:
         return _Copier.copy_deeply
     if issubclass(kind, Struct):
         return _Copier.copy_struct
-    return _Copier.copy_record if kind.__new__ is object.__new__ else _Copier.copy_deeply
+    allocators = {base.__new__ for base in kind.__mro__} - {object.__new__}
+    has_native_base = any(type(each) is not FunctionType for each in allocators)
+    return _Copier.copy_deeply if has_native_base else _Copier.copy_record
 
 
 @lru_cache(maxsize=1024)
