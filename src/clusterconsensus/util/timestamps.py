@@ -25,7 +25,7 @@ _MONTH_NAME = r"(?P<month>[a-z]{3,9})\.?"
 _DAY = r"(?P<day>\d\d?)"
 _DATES = (
     rf"{_YEAR}(?P<mark>[-/])(?P<month>\d\d?)(?P=mark){_DAY}",
-    rf"{_DAY}[/ ]{_MONTH_NAME}[/ ]{_YEAR}",
+    rf"{_DAY}[-/ ]{_MONTH_NAME}[-/ ]{_YEAR}",
     rf"{_MONTH_NAME} {_DAY},? {_YEAR}",
 )
 _CLOCK = (
