@@ -426,6 +426,17 @@ def test_condition_that_is_narrowed_to_what_its_body_does_passes(tmp_path, monke
 
 
 @pytest.mark.slow
+def test_added_timer_whose_calls_shorten_nothing_passes(tmp_path, monkeypatch):
+    more = """
+    «|@timer(when=lambda self, now: self.count < 20, since_version=2)»
+    def «_migrate|migrate»(self) -> None:
+        self.count += 1
+"""
+    status, output, _ = verdict(tmp_path, monkeypatch, Edit({"more": more}))
+    assert status == 0, output
+
+
+@pytest.mark.slow
 def test_condition_is_not_listed_as_never_called(tmp_path, monkeypatch):
     edit = Edit({"condition": "due", "timer": "@timer(when=due)"} | FIXED_BODY)
     _, output, _ = verdict(tmp_path, monkeypatch, edit)

@@ -1,4 +1,4 @@
-"""Calls each timer once with the new version in force, at the moment when it becomes due.
+"""Calls each timer with the new version in force, at the moment when it becomes due.
 
 The logged calls do not suffice: a new timer has none, and those of a delayed one are not due.
 """
@@ -12,6 +12,7 @@ from clusterconsensus.cli.replay.messages import Applied, Call, Loaded, Work
 from clusterconsensus.cli.replay.pair import Pair
 from clusterconsensus.cli.replay.process import Process, ask_all
 from clusterconsensus.cli.replay.report import Report
+from clusterconsensus.machine.methods.backlogs import TRUSTED_CALLS
 
 LATENESS_SECONDS = 0.005
 """A call is made this long after its due time, so that rounding cannot make it early."""
@@ -65,9 +66,18 @@ class DueCalls:
         calls: list[Call] = []
         for name in sorted(due, key=due.__getitem__):  # a timer may rely on an earlier one
             request = messages.CallTimer(name, due[name] + LATENESS_SECONDS, version)
-            calls += process.ask(request, Applied).calls
+            calls += _call_until_progress(process, request)
         process.ask(messages.Install(self._path), str)
         return [call for call in calls if call.has_found_work]
+
+
+def _call_until_progress(process: Process, request: messages.CallTimer) -> list[Call]:
+    """Repeat a call that shows no progress for as long as a master would. Return the last one."""
+    for _ in range(TRUSTED_CALLS + 1):
+        calls = process.ask(request, Applied).calls
+        if not any(each.is_stuck for each in calls):
+            break
+    return calls
 
 
 def _work(process: Process, loaded: Loaded) -> dict[str, Work]:

@@ -14,7 +14,7 @@ from contextvars import Context
 from typing import Any, Literal, Protocol
 
 from clusterconsensus.errors import ApplyError, ConsensusError, InvalidChangeError
-from clusterconsensus.machine.methods.backlogs import Course, Progress
+from clusterconsensus.machine.methods.backlogs import TRUSTED_CALLS, Course, Progress
 from clusterconsensus.machine.methods.timers import Timer, timers_of
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.status import TimerStatistics
@@ -30,11 +30,8 @@ BACKLOG_REST_FACTOR = 3
 FIRST_BACKOFF_SECONDS = 0.2
 MAX_PAUSE_SECONDS = 10.0
 """The pause between the calls of a timer doubles up to this while it raises."""
-TRUSTED_CALLS = 500
-"""This many calls in a row count as progress although they show none, as when a heap gets a later
-deadline for each that it loses."""
 MAX_STALLED_PAUSE_SECONDS = 1.0
-"""Further such calls are failures. They may still do work, so their pause has a lower limit."""
+"""Calls without progress fail after ``TRUSTED_CALLS``. They may still work, so they pause less."""
 WARNING_SECONDS = 60.0
 """The shortest interval between two warnings about one timer."""
 
