@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from clusterconsensus import ApplyError, Member, Participant, calls, errors
-from clusterconsensus.client import Client, failover, session
+from clusterconsensus.client import Client, failover, session, submit_window
 from clusterconsensus.errors import (
     ConsensusError,
     NoMasterError,
@@ -382,7 +382,7 @@ def test_client_acknowledges_only_resolved_request_numbers(monkeypatch: pytest.M
 
 
 def test_submits_in_flight_are_limited_to_window(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "WINDOW", 2)
+    monkeypatch.setattr(submit_window, "WINDOW", 2)
 
     async def main() -> None:
         go = asyncio.Event()

@@ -75,7 +75,13 @@ class Heard:
         self.entries: list[tuple[int, list[Any], list[bytes]]] = []
 
     def on_group(
-        self, seq: int, place: int, session: int, first: int, found: Sequence[bytes | None]
+        self,
+        seq: int,
+        place: int,
+        session: int,
+        first: int,
+        found: Sequence[bytes | None],
+        offset: int = 0,
     ) -> None:
         self.groups.append((seq, place, session, first, list(found)))
 

@@ -57,7 +57,7 @@ def test_completed_requests_do_not_count_toward_pending_limit() -> None:
         carrier = Carrier()
         for number in range(1, 10):
             future = carrier.submit(number)
-            carrier.requests.on_outcome(7, number, b"\0")
+            carrier.requests.on_applied(7, number, [b"\0"])
             assert await future == b"\0"
 
     run(main())
@@ -69,7 +69,7 @@ def test_pending_bytes_latency_and_failures_are_measured() -> None:
         requests = carrier.requests
         answered, late = carrier.submit(1), carrier.submit(2)
         assert (len(requests), requests.pending_bytes) == (2, 2 * KIB)
-        requests.on_outcome(7, 1, b"\0")
+        requests.on_applied(7, 1, [b"\0"])
         requests.close(NotAppliedError("closed"), "closed")
         assert await answered == b"\0"
         assert isinstance(failure(late), OutcomeUnknownError)
@@ -98,12 +98,12 @@ def test_expired_session_means_not_applied_unless_snapshot_skipped_entries() -> 
         sent, skipped = carrier.submit(1), carrier.submit(2)
         carrier.requests.on_reply(carrier.sent[0][0], [None])
         assert not sent.done(), "a master's word for it is no proof"
-        carrier.requests.on_outcome(7, 1, None)
+        carrier.requests.on_applied(7, 1, [None])
         error = failure(sent)
         assert isinstance(error, SessionExpiredError)
         assert isinstance(error.refusal, NotAppliedError)
         carrier.requests.on_installed()
-        carrier.requests.on_outcome(7, 2, None)
+        carrier.requests.on_applied(7, 2, [None])
         error = failure(skipped)
         assert isinstance(error, SessionExpiredError)
         assert error.refusal is None, "a snapshot covers entries that this member never saw"
@@ -116,7 +116,7 @@ def test_client_acknowledgement_is_forwarded_within_window_bounds() -> None:
         carrier = Carrier()
         for number, reported in ((5, 0), (6, 4), (7, 99), (100, 4)):
             future = carrier.submit(number, acked_below=reported)
-            carrier.requests.on_outcome(7, number, b"\0")
+            carrier.requests.on_applied(7, number, [b"\0"])
             await future
         assert [group.acked_below for _, group in carrier.sent] == [0, 4, 7, 36]
 
@@ -129,7 +129,7 @@ def test_requests_are_not_resent_while_results_keep_arriving() -> None:
         futures = [carrier.submit(number) for number in (1, 2, 3)]
         for number in (1, 2):
             carrier.host.now += 0.9
-            carrier.requests.on_outcome(7, number, b"\0")
+            carrier.requests.on_applied(7, number, [b"\0"])
             carrier.requests.flush()
         assert [group.first for _, group in carrier.sent] == [1, 2, 3]
         carrier.host.now += 0.9
@@ -138,7 +138,7 @@ def test_requests_are_not_resent_while_results_keep_arriving() -> None:
         carrier.host.now = carrier.requests.deadline
         carrier.requests.flush()
         assert [group.first for _, group in carrier.sent] == [1, 2, 3, 3]
-        carrier.requests.on_outcome(7, 3, b"\0")
+        carrier.requests.on_applied(7, 3, [b"\0"])
         await asyncio.gather(*futures)
 
     run(main())
@@ -156,7 +156,7 @@ def test_refused_request_is_resent_after_short_delay() -> None:
         carrier.host.now = carrier.requests.deadline
         carrier.requests.flush()
         assert len(carrier.sent) == 2
-        carrier.requests.on_outcome(7, 1, b"\0")
+        carrier.requests.on_applied(7, 1, [b"\0"])
         await future
 
     run(main())
@@ -175,7 +175,7 @@ def test_iteration_cost_is_independent_of_pending_request_count() -> None:
             gc.disable()  # it would scan all pending requests
             begin = time.process_time()
             for number in range(500):
-                relays.on_outcome(number, 1, b"\0")
+                relays.on_applied(number, 1, [b"\0"])
                 relays.submit(waiting + number, 1, b"", 0, None)
                 relays.flush()
                 relays.on_tick(carrier.host.now)
@@ -187,5 +187,61 @@ def test_iteration_cost_is_independent_of_pending_request_count() -> None:
         few = min(seconds(800) for _ in range(3))
         many = min(seconds(32_000) for _ in range(3))
         assert many < 4 * few, f"{few * 2000:.0f} and {many * 2000:.0f} us a turn"
+
+    run(main())
+
+
+class GroupOfThree:
+    """The caller of a group of the requests 5 to 7."""
+
+    def __init__(self, carrier: Carrier, timeout: float = 60.0) -> None:
+        self.found: dict[int, object] = {}
+        carrier.requests.submit_group(7, 5, [b"a", b"b", b"c"], 3, timeout, 0, self)
+        carrier.requests.flush()
+
+    def on_outcomes(self, offset, outcomes):
+        self.found |= dict(enumerate(outcomes, 5 + offset))
+        return len(self.found) == 3
+
+    def on_failure(self, error_of):
+        self.found = {number: error_of(number) for number in (5, 6, 7)} | self.found
+
+
+def test_group_is_pending_until_its_last_outcome_and_completes_a_repetition() -> None:
+    async def main() -> None:
+        carrier = Carrier()
+        group = GroupOfThree(carrier)
+        [(attempt, sent)] = carrier.sent
+        assert (sent.session, sent.first, sent.count) == (7, 5, 3)
+        repeated = carrier.submit(7)
+        carrier.requests.on_reply(attempt, [b"5"])
+        assert len(carrier.requests) == 4
+        carrier.requests.on_applied(7, 6, [b"6", b"7"], offset=1)
+        assert (group.found, await repeated) == ({5: b"5", 6: b"6", 7: b"7"}, b"7")
+        assert (len(carrier.requests), carrier.requests.pending_bytes) == (0, 0)
+
+    run(main())
+
+
+@pytest.mark.parametrize("end", ["timeout", "close", "session", "executed"])
+def test_each_request_of_a_failed_group_gets_the_error_for_its_number(end: str) -> None:
+    async def main() -> None:
+        carrier = Carrier()
+        requests, group = carrier.requests, GroupOfThree(carrier, timeout=1.0)
+        requests.on_tick(carrier.host.clock())
+        assert not group.found
+        if end == "executed":
+            requests.on_executed(7, 6, count=2, offset=1)
+        if end == "timeout":
+            requests.on_tick(carrier.host.clock() + 2)
+        elif end == "close":
+            requests.close(NotAppliedError("closed"), "closed")
+        else:
+            requests.on_applied(7, 5, [None] * 3)
+        assert (len(group.found), len(requests)) == (3, 0)
+        for number, error in group.found.items():
+            assert isinstance(error, OutcomeUnknownError)
+            assert f"request {number}" in str(error)
+            assert (error.refusal is not None) == (end == "session")
 
     run(main())

@@ -21,7 +21,7 @@ from clusterconsensus.etcd import listener as etcd_listener
 from clusterconsensus.etcd.front import EtcdFront
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.store import Range, Store, StoreClient, line
-from clusterconsensus.transport import frames
+from clusterconsensus.transport import frames, line_frames
 from clusterconsensus.transport.address import parse_address
 from clusterconsensus.transport.asgi import connection, handshakes, listener
 from clusterconsensus.transport.grpc import GrpcTransport, batches, members_pb2, unary
@@ -92,7 +92,7 @@ def dialogue_of(kind, store):
     hello = frames.preamble() + frames.encode_control(frames.Hello("127.0.0.1:9", 7))
     watch = messages.WatchRequest(create_request={"key": b"k"}).SerializeToString()
     cluster_id = store.participant.status().cluster_id
-    read = line.frame(1, line.Read(cluster_id, 5, [Range(b"k")], False))
+    read = line_frames.frame(1, line.Read(cluster_id, 5, [Range(b"k")], False))
     greeting = members_pb2.Content(hello={"address": "127.0.0.1:9", "run": 7}).SerializeToString()
     return {
         "tcp": Dialogue(
@@ -120,7 +120,9 @@ def dialogue_of(kind, store):
             ready=b"application/grpc",
         ),
         "line": Dialogue(
-            read, line.frame(2, line.Wait(cluster_id, 5, Range(b"k"))) + read, upgrade=UPGRADE
+            read,
+            line_frames.frame(2, line.Wait(cluster_id, 5, Range(b"k"))) + read,
+            upgrade=UPGRADE,
         ),
     }[kind]
 

@@ -7,6 +7,7 @@ from clusterconsensus.client.connector import ConnectError
 from clusterconsensus.client.upgrade import NoUpgradeError, Upgraded
 from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
 from clusterconsensus.store import line
+from clusterconsensus.transport import line_frames
 from clusterconsensus.transport.client_protocol import admit, respond
 from clusterconsensus.transport.responder import Caller
 from tests.store.client.rig import RigClient, Wires
@@ -79,7 +80,7 @@ class LineWires(Wires):
             raise NoUpgradeError(str(error)) from None
 
         def on_request(data):
-            client.frames.append((address, line.decode_request(data[line.HEAD.size :])))
+            client.frames.append((address, line.decode_request(data[line_frames.HEAD.size :])))
             return 0.001
 
         def on_response(data):

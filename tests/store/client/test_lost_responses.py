@@ -11,7 +11,7 @@ import pytest
 
 from clusterconsensus import Outcome, errors
 from clusterconsensus.client.connector import ConnectError, ResponseLostError
-from clusterconsensus.store import line
+from clusterconsensus.transport import line_frames
 from tests.store.client.line_rig import LineRigClient, LineWires
 from tests.store.client.losses import LOSSES, PAGES, refusal
 from tests.store.client.rig import simulate
@@ -69,7 +69,7 @@ class LosingWires(LineWires):
 
     async def upgrade(self, *request):
         def write(data):
-            _, id = line.HEAD.unpack_from(data)
+            _, id = line_frames.HEAD.unpack_from(data)
             match self.client.loss and self.client.lose("line"):
                 case None:
                     deliver(data)
@@ -78,9 +78,9 @@ class LosingWires(LineWires):
                 case "truncated":
                     deliver(data[:-1])
                 case "corrupt":
-                    deliver(line.HEAD.pack(4, id) + b"text")
+                    deliver(line_frames.HEAD.pack(4, id) + b"text")
                 case "unknown":
-                    deliver(line.HEAD.pack(1, id) + line.UNKNOWN)
+                    deliver(line_frames.HEAD.pack(1, id) + line_frames.UNKNOWN)
 
         upgraded = await super().upgrade(*request)
         far = upgraded.end.peer

@@ -57,7 +57,7 @@ def test_slow_caller_holds_the_window_without_ending_the_session(session):
     assert session.take_number("fast", 0) is None
     del session.taken["slow"]
     renew(session, 0)
-    assert session.take_number("next", 0) == (1, WINDOW + 2, WINDOW + 2)
+    assert session.take_number("next", 0) == (1, WINDOW + 1, WINDOW + 1)
 
 
 def test_attempt_over_http_acknowledges_neither_taken_nor_unknown_numbers(session, cluster):
@@ -70,12 +70,12 @@ def test_attempt_over_http_acknowledges_neither_taken_nor_unknown_numbers(sessio
 
 def test_number_is_not_acknowledged_before_its_caller_has_listed_it(session):
     def numbers():
-        session._numbers = itertools.count(2)
+        session._window._numbers = itertools.count(2)
         overtaking.append(session.take_number("fast", 0))
         yield 1
 
     overtaking = []
-    session._numbers = numbers()
+    session._window._numbers = numbers()
     assert session.take_number("slow", 0) == (1, 1, 1)
     assert overtaking == [(1, 2, 1)]
 

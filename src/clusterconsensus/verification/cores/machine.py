@@ -108,7 +108,13 @@ class Machine(Applier):
         return self._entry_outcomes
 
     def on_group(
-        self, seq: int, place: int, session: int, first: int, found: Sequence[bytes | None]
+        self,
+        seq: int,
+        place: int,
+        session: int,
+        first: int,
+        found: Sequence[bytes | None],
+        offset: int = 0,
     ) -> None:
         """Record a group's outcomes, and check that exactly its new requests were executed."""
         requests = [(session, number) for number, held in enumerate(found, first) if held]
