@@ -320,3 +320,20 @@ def test_exception_that_is_a_dataclass_can_be_returned():
         cents: int
 
     assert copy_of_result([ShortError(cents=1)], Bank()) == [ShortError(cents=1)]
+
+
+def test_key_whose_hash_depends_on_the_identity_of_a_part_is_found_in_the_copy():
+    @dataclass(eq=False)
+    class Room:
+        name: str
+
+    @dataclass(frozen=True)
+    class Booking:
+        room: Room
+
+    booking = Booking(Room("a"))
+    for container in ({booking}, frozenset([booking]), {booking: 1}, {booking: 1}.keys()):
+        copied = copy_of_result(container)
+        [key] = copied
+        assert key in copied
+        assert key.room is not booking.room

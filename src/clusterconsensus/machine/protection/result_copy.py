@@ -106,6 +106,15 @@ class _Copier:
             self._originals.append(value)
         return made
 
+    def copy_key(self, value: Any) -> Any:
+        """Copy a key or a member of a set, at once with the parts on which its hash may depend."""
+        earlier_steps = len(self.pending)
+        made = self.copy(value)
+        if type(value).__hash__ is not object.__hash__:
+            while len(self.pending) > earlier_steps:
+                self.pending.pop()()
+        return made
+
     # -- containers
 
     def keep(self, value: Any) -> Any:
@@ -127,7 +136,7 @@ class _Copier:
         if not _are_scalars(map(type, value)):
             made.clear()
             for key, part in value.items():
-                made[self.copy(key)] = part
+                made[self.copy_key(key)] = part
         self._schedule_values(made)
         return made
 
@@ -142,7 +151,7 @@ class _Copier:
 
     def copy_set(self, value: Any) -> Any:
         has_only_scalars = _are_scalars(map(type, value))
-        return value.copy() if has_only_scalars else type(value)(map(self.copy, value))
+        return value.copy() if has_only_scalars else type(value)(map(self.copy_key, value))
 
     def copy_tuple(self, value: Any) -> Any:
         has_only_scalars = _are_scalars(map(type, value))
@@ -192,7 +201,7 @@ class _Copier:
         return (item for item in items)
 
     def copy_keys(self, value: Any) -> Any:
-        return dict.fromkeys(map(self.copy, value)).keys()
+        return dict.fromkeys(map(self.copy_key, value)).keys()
 
     def copy_values(self, value: Any) -> Any:
         return self.copy_dict(dict(enumerate(value))).values()
