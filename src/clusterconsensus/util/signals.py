@@ -1,7 +1,7 @@
-"""Keeps the signal handlers of a command out of the processes that the application's code forks.
+"""Keeps a program's signal handlers out of the processes that its jobs and outboxes fork.
 
 A child would inherit the handlers, and the socket by which they wake the event loop. The SIGTERM
-with which a ``multiprocessing.Pool`` ends its workers would then stop the command instead of them.
+with which a ``multiprocessing.Pool`` ends its workers would then stop the program instead of them.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ import os
 import signal
 import threading
 from collections.abc import Iterable
+from contextvars import ContextVar
 
 _handled: list[int] = []
+_in_context = ContextVar[tuple[int, ...]]("clusterconsensus.reset_signals", default=())
 _forking = threading.local()
 """Has the signal mask that a thread had before its fork."""
 
@@ -21,9 +23,19 @@ def reset_in_children(numbers: Iterable[int]) -> None:
     _handled[:] = numbers
 
 
+def reset_in_children_of_context(*numbers: int) -> None:
+    """Do the same only for the children that this context forks."""
+    _in_context.set(numbers)
+
+
+def _numbers() -> list[int]:
+    return [*_handled, *_in_context.get()]
+
+
 def _block() -> None:
     """Defer the signals, because a pool may send one to a child that has not run yet."""
-    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _handled) if _handled else None
+    numbers = _numbers()
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers) if numbers else None
 
 
 def _restore_mask() -> None:
@@ -32,10 +44,12 @@ def _restore_mask() -> None:
 
 
 def _reset() -> None:
-    if _handled:
+    if numbers := _numbers():
         signal.set_wakeup_fd(-1)
-    while _handled:  # the child's own children keep the handlers that it installs
-        signal.signal(_handled.pop(), signal.SIG_DFL)
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)
+        _handled.clear()  # the child's own children keep the handlers that it installs
+        _in_context.set(())
     _restore_mask()
 
 

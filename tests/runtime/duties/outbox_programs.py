@@ -7,6 +7,8 @@ import asyncio
 import contextlib
 import gc
 import logging
+import os
+import signal
 import sys
 import threading
 import time
@@ -101,6 +103,23 @@ def child_that_is_forked_after_attempts_can_use_the_async_orm():
                 perform_all(member)
     with Fork(lambda: asyncio.run(asyncio.wait_for(sync_to_async(query)(), PATIENCE))) as child:
         assert child.wait() == 0
+
+
+def only_child_of_an_attempt_ends_at_sigterm():
+    def status_of_child(*item):
+        if not (pid := os.fork()):
+            signal.raise_signal(signal.SIGTERM)
+            os._exit(0)
+        return str(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+
+    async def in_thread(key, item):
+        return await asyncio.to_thread(status_of_child)
+
+    signal.signal(signal.SIGTERM, lambda *details: None)
+    for function in (status_of_child, in_thread):
+        with performing(function) as member:
+            assert set(perform_all(member).values()) == {"-15"}
+            assert status_of_child() == "0"
 
 
 def failed_query_of_an_attempt_keeps_the_cursor_of_another():

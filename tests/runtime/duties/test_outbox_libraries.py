@@ -12,6 +12,7 @@ from tests.runtime.duties import outbox_programs
 ESSENTIAL = [
     "blocking_attempts_close_their_connections",
     "async_attempt_replaces_a_broken_connection",
+    "only_child_of_an_attempt_ends_at_sigterm",
     "failed_query_of_an_attempt_keeps_the_cursor_of_another",
     "failed_attempts_release_their_variables_without_the_garbage_collector",
 ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import signal
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
@@ -15,6 +16,7 @@ from clusterconsensus.errors import SettingsError
 from clusterconsensus.machine.methods.outboxes import is_outbox_method
 from clusterconsensus.util import integrations
 from clusterconsensus.util.integrations import CacheBackends
+from clusterconsensus.util.signals import reset_in_children_of_context
 
 KeyT = TypeVar("KeyT", contravariant=True)
 ItemT = TypeVar("ItemT", contravariant=True)
@@ -102,6 +104,7 @@ async def perform(
     """Call a handler's function once, and return its result. A cancellation abandons a thread."""
     caches = caches or CacheBackends()
     integrations.note_async_queries()
+    reset_in_children_of_context(signal.SIGTERM)
     try:
         if inspect.iscoroutinefunction(handler.function):
             result: object = handler.function(key, item)
