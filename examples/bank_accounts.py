@@ -7,18 +7,18 @@ This is a cluster of one member. ``apple_shop.py`` shows how to run three.
 
 import asyncio
 
-from clusterconsensus import ApplyError, Machine, Participant
+from clusterconsensus import ApplyError, Machine, Participant, Table
 
 MEMBERS = {"a": "127.0.0.1:7001"}
 
 
-class Bank(Machine):
+class Bank(Machine, atomic_since=1):
     """The annotated attributes are the state, and each public method is a change."""
 
-    balances: dict[str, int] = {"ann": 100}  # noqa: RUF012 (each instance gets a copy)
+    balances: Table[str, int] = {"ann": 100}  # noqa: RUF012 (each instance gets a copy)
 
     def transfer(self, source: str, target: str, amount: int) -> None:
-        """Move money between accounts. It validates first, because nothing is rolled back."""
+        """Move money between accounts. If it raises, nothing has changed."""
         if not 0 < amount <= self.balances.get(source, 0):
             raise ValueError(f"{source} cannot pay {amount}")
         self.balances[source] -= amount

@@ -21,12 +21,21 @@ import os
 import signal
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from uuid import UUID, uuid4
 
 from flask import Flask
 
-from clusterconsensus import ApplyError, ConsensusError, Machine, Participant, Refusal, query, sync
+from clusterconsensus import (
+    ApplyError,
+    ConsensusError,
+    Machine,
+    Participant,
+    Refusal,
+    Table,
+    query,
+    sync,
+)
 from clusterconsensus.transport.http import HttpTransport
 
 ADDRESSES = os.environ.get("ADDRESSES", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
@@ -44,15 +53,15 @@ class NotHeld(Refusal):
     """The hold has expired, or is another customer's."""
 
 
-@dataclass
+@dataclass(frozen=True)
 class Booking:
     id: UUID
     customer: str
     expires: float | None  # None once it is paid
 
 
-class BoxOffice(Machine):
-    seats: dict[int, Booking] = {}  # noqa: RUF012 (each instance gets its own copy)
+class BoxOffice(Machine, atomic_since=1):
+    seats: Table[int, Booking] = {}  # noqa: RUF012 (each instance gets its own copy)
 
     def hold(self, seat: int, customer: str, id: UUID, seconds: float) -> Booking:
         if seat in self.seats:
@@ -64,8 +73,8 @@ class BoxOffice(Machine):
         booking = self.seats.get(seat)
         if booking is None or booking.id != id:
             raise NotHeld(f"seat {seat} is not held under this id")
-        booking.expires = None
-        return booking
+        self.seats[seat] = replace(booking, expires=None)
+        return self.seats[seat]
 
     def release_expired(self) -> None:
         for seat in self.expired(self.context.time):

@@ -23,7 +23,7 @@ EXAMPLES = ROOT / "examples"
 FIRST_VERSION = """
 from dataclasses import dataclass
 
-from clusterconsensus import Machine, Participant
+from clusterconsensus import Machine, Participant, Table
 
 
 @dataclass
@@ -32,8 +32,8 @@ class Booking:
     expires: float | None
 
 
-class Seats(Machine):
-    bookings: dict[int, Booking] = {}
+class Seats(Machine, atomic_since=1):
+    bookings: Table[int, Booking] = {}
 
     def hold(self, seat: int, customer: str, seconds: float) -> Booking:
         return self.bookings.setdefault(seat, Booking(customer, self.context.time + seconds))
@@ -51,7 +51,7 @@ until = functools.partial(waiting.until, seconds=PATIENCE, pause=0.1)
 
 def next_version():
     method = "    def cancel(self, seat: int) -> None:\n        self.bookings.pop(seat, None)\n"
-    program = example("service/program").replace("(Machine, version=2)", "(Machine, version=3)")
+    program = example("service/program").replace("(Machine, version=2,", "(Machine, version=3,")
     program = program.replace("    @timer", f"{method}\n    @timer")
     return program + "\n" + example("service/new-route")
 

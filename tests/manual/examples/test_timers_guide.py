@@ -5,7 +5,7 @@ from datetime import datetime
 
 import pytest
 
-from clusterconsensus import Machine, timer
+from clusterconsensus import Machine, Table, timer
 from clusterconsensus.testing import with_context
 from tests.machine.deploys import deploy
 from tests.participant import helpers
@@ -14,7 +14,7 @@ from tests.support.patience import until
 
 
 def defined(source, name="Seats"):
-    names = {"Machine": Machine, "timer": timer, "__name__": __name__}
+    names = {"Machine": Machine, "Table": Table, "timer": timer, "__name__": __name__}
     exec(source, names)
     return names[name]
 
@@ -71,9 +71,9 @@ def test_timer_is_added_edited_and_removed_without_a_divergence(tmp_path):
 """
     before = original.partition("\n")[2] + announce
     added = example("timers/added").replace("    ...  # as before\n", before)
-    edited = with_method(added, example("timers/edited")).replace("version=2):", "version=3):", 1)
-    stopped = with_method(edited, example("timers/stopped")).replace("version=3)", "version=4)")
-    removed = stopped[: stopped.index("    def outdated")].replace("=4)", "=5, oldest_version=4)")
+    edited = with_method(added, example("timers/edited")).replace("version=2,", "version=3,", 1)
+    stopped = with_method(edited, example("timers/stopped")).replace("version=3,", "version=4,")
+    removed = stopped[: stopped.index("    def outdated")].replace("=4,", "=5, oldest_version=4,")
     first = defined(original)
 
     async def main():

@@ -2,11 +2,14 @@
 
 from typing import Any, assert_type
 
+from clusterconsensus.monitoring.tracing import TracedParticipant
+
 from clusterconsensus import (
     EventHandler,
     Machine,
     OutboxHandler,
     Participant,
+    Table,
     TcpTransport,
     calls,
     outbox,
@@ -17,7 +20,6 @@ from clusterconsensus import (
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 from clusterconsensus.jobs import Jobs, RunningTask, TaskResult, current_task
-from clusterconsensus.monitoring.tracing import TracedParticipant
 from clusterconsensus.store import Lock, SharedStore, Store, StoreClient
 from clusterconsensus.testing import with_context
 from examples import seat_service
@@ -203,8 +205,8 @@ class Handler(EventHandler):
 assert_type(seat_service.member, Participant[seat_service.Seats])  # mypy follows the import
 
 
-class Seats(Machine):
-    held_until: dict[int, float] = {}  # noqa: RUF012
+class Seats(Machine, atomic_since=1):
+    held_until: Table[int, float] = {}  # noqa: RUF012
 
     def hold(self, seat: int, seconds: float) -> None:
         self.held_until[seat] = self.context.time + seconds

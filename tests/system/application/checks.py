@@ -106,8 +106,6 @@ def items_are_recorded_once(records):
         if "paid" in steps:
             bookings[key], shipments[key] = order["cents"], address
             requests["/parcels", key] = {"address": address}
-            if address == ISLAND and not order["points"]:  # the bug of the first release
-                steps.remove("shipped")
         if sorted(order["steps"]) != sorted(steps):
             yield f"{key} has the steps {order['steps']} instead of {steps}"
     served = {(each.path, each.key): each.body for each in records.attempts if each.status != 503}
@@ -128,7 +126,9 @@ def actions_repeat_only_after_a_lost_master(records):
     for attempt in records.attempts:
         if earlier := succeeded.pop((attempt.path, attempt.key), None):
             kinds = {each.kind for each in records.faults_between(earlier.time, attempt.time)}
-            if not kinds & {"kill", "freeze", "stall"}:
+            # Only the master holds the result that the first release could not record.
+            was_unrecorded = "bug" in kinds and attempt.body == {"address": ISLAND}
+            if not (kinds & {"kill", "freeze", "stall"} or was_unrecorded):
                 yield f"{attempt.path} was repeated for {attempt.key} during {sorted(kinds)}"
         if attempt.status != 503:
             succeeded[attempt.path, attempt.key] = attempt
@@ -256,7 +256,7 @@ EVENTS = {
         r"^{host}: uvicorn.error: Exception in ASGI application: CancelledError",
     ],
     "outage": [r"the outbox (unpaid|unshipped) is stuck at .* raised HTTP"],
-    "bug": [BUG + r" failed: .*KeyError"],
+    "bug": [BUG + r" .*KeyError"],
 }
 """The Sentry events that each kind of fault explains, after the name of their host."""
 

@@ -19,7 +19,7 @@ from tests.participant.environments import environment, tls_of
 from tests.system.application.records import HOST_NAMES, HOSTS, MEMBERS, WORKER, Report
 
 SECOND_RELEASE = {
-    "class Shop(Machine):": "class Shop(Machine, version=2):",
+    "class Shop(Machine, ": "class Shop(Machine, version=2, ",
     "    steps: list[str] = []\n": "    steps: list[str] = []\n    points: int = 0\n",
     "        self.orders[key] = order\n": """\
         self.orders[key] = order

@@ -202,7 +202,9 @@ class Scenario:
                 for name in self._rng.sample(HOSTS, len(HOSTS)):
                     await self._restart(name)
                 await self._until_all(lambda status: status["state_version"] == 2, "has version 2")
+            await self._finish_orders()
         await self._buy_for_island()
+        await self._finish_orders()
 
     async def _buy_for_island(self):
         async def is_confirmed():
@@ -210,7 +212,6 @@ class Scenario:
             return purchase.confirm and purchase.confirm.outcome == "done"
 
         await _until(is_confirmed, "an order for the island is confirmed")
-        await self._finish_orders()
 
     async def _undo_wrong_call(self):
         """Withdraw all products, and put them back with the commands of the runbook."""

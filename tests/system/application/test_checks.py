@@ -25,7 +25,7 @@ from tests.system.application.records import (
 CARD = PRIVATE + "4242"
 ADDRESS = PRIVATE + "street"
 GAP = "the list is incomplete: this member has no history after entry:{} up to entry:{}: lost"
-RAISED = "a: the outbox unshipped has lost results, because its method shipped"
+RAISED = "a: the outbox unshipped cannot record results, because its method shipped"
 SILENT = "b has not answered the master for 4 s"
 
 

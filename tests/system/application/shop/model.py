@@ -7,7 +7,7 @@ from decimal import Decimal
 from pydantic import BaseModel, field_serializer, field_validator
 from structlog.contextvars import get_contextvars
 
-from clusterconsensus import Machine, Refusal, outbox, query, timer
+from clusterconsensus import Machine, Refusal, Table, outbox, query, timer
 
 
 class Expired(Refusal):
@@ -60,15 +60,15 @@ class Summary(BaseModel):
     paid: int = 0
 
 
-class Shop(Machine):
+class Shop(Machine, atomic_since=1):
     products: dict[int, Product] = {}
-    orders: dict[str, Order] = {}
-    summaries: dict[str, Summary] = {}
-    held_until: dict[str, float] = {}
+    orders: Table[str, Order] = {}
+    summaries: Table[str, Summary] = {}
+    held_until: Table[str, float] = {}
     parcels: dict[str, int] = {"post": 0}
-    unpaid: dict[str, Charge] = {}
-    unbooked: dict[str, int] = {}
-    unshipped: dict[str, str] = {}
+    unpaid: Table[str, Charge] = {}
+    unbooked: Table[str, int] = {}
+    unshipped: Table[str, str] = {}
 
     def offer(self, products: dict[int, Product]) -> None:
         self.products.update(products)
@@ -118,8 +118,8 @@ class Shop(Machine):
 
     @outbox("unshipped")
     def shipped(self, key: str, address: str, carrier: str) -> None:
-        self.parcels[carrier] += 1  # a bug, which the next release corrects: carriers may be new
         self.orders[key].steps.append("shipped")
+        self.parcels[carrier] += 1  # a bug, which the next release corrects: carriers may be new
 
     @query
     def summary(self, tenant: str) -> Summary:
