@@ -1,7 +1,12 @@
 """``replay`` tries the edit that makes a class atomic, also with the views of its tables."""
 
+import json
+import sys
+from pathlib import Path
+
 import pytest
 
+from clusterconsensus.cli.main import main
 from tests.cli.test_replay import Project
 
 pytestmark = pytest.mark.slow
@@ -52,3 +57,15 @@ def test_edit_that_a_member_would_refuse_is_found(project, options, text):
     status, output, _ = project.run()
     assert status == 1
     assert text in " ".join(output.split())
+
+
+def test_history_shows_the_result_of_an_atomic_call(project, capsys, monkeypatch):
+    project.write(SHOP.replace("dict|", "Table|") % {"options": "atomic_since=1", "result": "7"})
+    project.log(CALLS[1:], snapshot_on_close=False)
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    Path("shop.py").rename("atomic_shop.py")
+    capsys.readouterr()
+    assert (
+        main(["history", "calls", str(project.data), "--state", "atomic_shop:Shop", "--json"]) == 0
+    )
+    assert json.loads(capsys.readouterr().out.splitlines()[-1])["result"] == 7
