@@ -53,11 +53,20 @@ def test_replaced_master_loses_its_status_at_once():
 
 def test_member_that_sends_no_status_is_silent_within_three_seconds(monkeypatch):
     seen = ClusterView()
-    for now, names, silent in ((0, "abc", ""), (2, "ac", ""), (3, "ac", "b"), (4, "abc", "")):
+    seconds = [("abc", ""), ("ac", ""), ("ac", ""), ("ac", "b"), ("abc", "")]
+    for now, (names, silent) in enumerate(seconds):
         monkeypatch.setattr(cluster_view, "monotonic", lambda now=now: now)
         for name in names:
             seen.take("state", state(name, "a", *"abc"))
         assert "".join(each.id for each in seen.members.values() if each.silent) == silent
+
+
+def test_pause_of_the_whole_stream_makes_no_member_silent(monkeypatch):
+    seen = ClusterView()
+    for now, name in ((0, "a"), (0, "b"), (4, "c")):
+        monkeypatch.setattr(cluster_view, "monotonic", lambda now=now: now)
+        seen.take("state", state(name, "a", *"abc"))
+    assert (seen.is_complete, seen.problems) == (True, [])
 
 
 def test_member_is_not_unreachable_between_its_history_and_its_status() -> None:

@@ -19,8 +19,9 @@ COMPLETE_SECONDS = 5.0
 """Time to wait for the other members after the first one has reported."""
 KEPT_SECONDS = 300
 KEPT_NOTICES = 100
+STATUS_SECONDS = 1.0
+"""The interval at which a running member sends its status."""
 OUTDATED_SECONDS = 2.5
-"""A running member sends its status every second."""
 GONE_SECONDS = 20.0
 ASK_MASTER = "Run this on the master's host, or give each member an admin listener"
 
@@ -51,6 +52,8 @@ class MemberView:
         """False if no address of an admin listener is known, so that silence proves nothing."""
         self.fields: list[str] = []
         self.last_contact_at = 0.0
+        self.heard_at = 0.0
+        """The same moment, in the time without the stream's pauses."""
         self.row: dict[str, Any] = {}
         """The most recent one-second sample of the member's metrics."""
 
@@ -64,12 +67,18 @@ class ClusterView:
         self.notices: deque[dict[str, Any]] = deque(maxlen=KEPT_NOTICES)
         self.rates: deque[float] = deque(maxlen=KEPT_SECONDS)
         """Changes per second, as reported by the master."""
+        self._received_at = monotonic()
+        self._stream_seconds = 0.0
+        """The time without the pauses of the whole stream, which say nothing about its members."""
 
     def take(self, event: str, data: dict[str, Any]) -> None:
         """Update the view with one event."""
         self.cluster = data["cluster"]
         member = self.members.setdefault(data["member"], MemberView(data["member"]))
-        member.last_contact_at = monotonic()
+        now = monotonic()
+        self._stream_seconds += min(now - self._received_at, STATUS_SECONDS)
+        self._received_at = now
+        member.last_contact_at, member.heard_at = now, self._stream_seconds
         if event == "history":
             member.fields = data["fields"]
             for row in data["rows"]:
@@ -85,8 +94,8 @@ class ClusterView:
             member.status, member.silent = None, data["reason"]
             member.findings = data.get("findings", [])
             member.has_listener = data.get("has_listener", True)
-        self._discard_outdated(member.last_contact_at)
-        self._forget(member.last_contact_at)
+        self._discard_outdated()
+        self._forget(now)
 
     def lose(self) -> None:
         """Discard all statuses, because the stream has ended and they may be stale."""
@@ -101,14 +110,14 @@ class ClusterView:
             if member.status is None:
                 member.silent = member.silent or "no response"
 
-    def _discard_outdated(self, now: float) -> None:
+    def _discard_outdated(self) -> None:
         """Discard the statuses that cannot be current, such as a frozen member's."""
         master = self.master
         for member in self.members.values():
             if member.status is None or member.status.get("stopped"):
                 continue
             is_replaced = member.status["role"] == "master" and member.status is not master
-            if is_replaced or now - member.last_contact_at > OUTDATED_SECONDS:
+            if is_replaced or self._stream_seconds - member.heard_at > OUTDATED_SECONDS:
                 member.status = None
                 member.findings = []
                 member.silent = "no current status"
