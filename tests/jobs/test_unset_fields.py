@@ -54,6 +54,7 @@ VALUES = [
     (list[Patch], [Patch(name=None, city=None, currency="EUR"), Patch(name="Ada")]),
     (dict[str, Strict], {'a]]]],"b":{': Strict(city="Oslo")}),
     (Nested, Nested(patches={7: Patch(city="Oslo")})),
+    (dict[int, Patch], {2**100: Patch(city="Oslo")}),
     (Patches, Patches([None, '{"', Strict(city="Oslo")])),
     (Envelope, Envelope(1, Patch(city="Oslo"))),
 ]

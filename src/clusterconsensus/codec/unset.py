@@ -82,4 +82,6 @@ def _parts(value: Any) -> Iterable[tuple[str | int, object]]:
 
 def _text(key: object) -> str:
     """Return the same text for a key before and after its conversion, as for ``"17"`` and 17."""
-    return key if type(key) is str else str(msgspec.msgpack.decode(encode_field(key)))
+    if type(key) in (str, int):  # JSON holds larger integers than MessagePack
+        return str(key)
+    return str(msgspec.msgpack.decode(encode_field(key)))
