@@ -171,7 +171,6 @@ def test_argument_keeps_its_value_and_warns_once_about_a_type(
     ("annotation", "value", "lost"),
     [
         (dict, {"price": Decimal(20)}, "Decimal"),
-        (dict, {"data": b"bytes"}, "bytes"),
         (Any, UUID(int=0), "UUID"),
         (dict[str, Any], {"a": [{"b": DAY}]}, "date"),
         (dict, {DAY: 1}, "date"),
@@ -194,9 +193,35 @@ def test_argument_result_or_entry_that_would_change_is_refused(jobs, annotation,
     for send in (receive.enqueue, jobs.store.queue("entries", annotation).put):
         with pytest.raises((TypeError, ValueError), match=f"{remedy}|Order"):
             send(value)
-    with pytest.raises(TaskFailedError, match=f"the result of task.*{remedy}"):
+    with pytest.raises(TypeError, match=f"has succeeded.*the result of task.*{remedy}"):
         run(jobs, produce)
-    assert [each.tries for each in jobs.results("failed")] == [1]
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("value", "plain"),
+    [({"sent": DAY}, {"sent": "2030-01-02"}), ({200: 3}, {"200": 3}), (float("nan"), None)],
+)
+def test_task_succeeds_although_only_its_reader_would_get_another_value(jobs, value, plain):
+    task = jobs.task(name="t")(lambda: value)
+    result = task.enqueue()
+    jobs.store.run_until_empty(task)
+    result.refresh()
+    assert (result.status, result.tries, task.queue.dead_letters()) == ("succeeded", 1, [])
+    with pytest.raises(TypeError, match="annotat"):
+        _ = result.value
+    assert Jobs(jobs.store).get_result(result.id).value == plain
+
+
+def test_untyped_bytes_are_refused_and_fail_the_task_that_returns_them(jobs):
+    @jobs.task
+    def encode(value: dict):
+        return {"data": b"bytes"}
+
+    with pytest.raises(ValueError, match=r"bytes.*annotat"):
+        encode.enqueue({"data": b"bytes"})
+    with pytest.raises(TaskFailedError, match=r"bytes.*annotat"):
+        run(jobs, encode, {})
 
 
 def test_result_that_is_not_kept_may_have_any_type(jobs):
@@ -232,9 +257,11 @@ def test_progress_takes_the_form_of_json_but_an_untyped_result_must_not_change(j
         current_task().report(value)
         return value
 
-    with pytest.raises(TaskFailedError, match="failed to store the result"):
-        run(jobs, summarize)
-    assert jobs.results("failed")[0].progress == stored
+    result = summarize.enqueue()
+    jobs.store.run_until_empty(summarize)
+    with pytest.raises(TypeError, match="failed to store the result"):
+        result.wait(0)
+    assert result.progress == stored
 
 
 def test_result_that_contradicts_its_exact_type_fails(jobs):
@@ -242,7 +269,7 @@ def test_result_that_contradicts_its_exact_type_fails(jobs):
     def summarize() -> dict[str, int]:
         return {1: 2}
 
-    with pytest.raises(Exception, match="failed to store the result"):
+    with pytest.raises(TaskFailedError, match="failed to store the result"):
         run(jobs, summarize)
 
 

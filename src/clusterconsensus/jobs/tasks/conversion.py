@@ -20,7 +20,7 @@ from clusterconsensus.store.recipes.lost_types import ITERABLES, LostTypes
 
 
 class Conversion:
-    """The conversion of an argument or a result.
+    """The conversion of an argument.
 
     It refuses a date or the like in a part without a type, and warns once about any other change of
     a type. ``what`` names the value in messages, and ``kind`` is its annotation. With ``is_plain``,
@@ -75,11 +75,29 @@ class Conversion:
             )
 
 
-class ProgressConversion(Conversion):
-    """The conversion of a progress, which has no annotation, and is shown as plain JSON."""
+class ResultConversion(Conversion):
+    """The conversion of a return value. The task's work is done, and nobody may need the value."""
 
-    def __init__(self) -> None:
-        super().__init__("the progress of a task", Any)
+    def __init__(self, what: str, kind: Any) -> None:
+        super().__init__(what, kind)
+        self._lossy = LossyConversion(what, kind)
+
+    def dump_with_refusal(self, value: object) -> tuple[Any, str]:
+        """Return a value as ``dump`` does, and the error for its readers if it has changed.
+
+        Only an untyped part may change. A value that contradicts its annotation raises at once.
+        """
+        try:
+            return self.dump(value), ""
+        except (TypeError, ValueError) as error:
+            if not self._lost_types.has_untyped_part:
+                raise
+            refusal = str(error)
+        return self._lossy.dump(value), refusal
+
+
+class LossyConversion(Conversion):
+    """A conversion in which untyped parts become plain JSON, as in a task's progress."""
 
     def convert(self, value: object) -> Any:
         """Accept a value that JSON changes. For example, integer keys become text."""

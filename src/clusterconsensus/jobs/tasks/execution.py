@@ -656,6 +656,7 @@ class Execution(ABC, Generic[TaskT]):
             status="CANCELLED",
             finished_at=self.now(),
             return_value=None,
+            refusal="",
             args=[],
             kwargs={},
             unset=[],

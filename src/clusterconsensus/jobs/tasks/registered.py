@@ -346,13 +346,16 @@ class TaskExecution(Execution[_Call]):
         if inspect.iscoroutine(value):  # from a decorator that hides an async function
             value.close()
             raise TypeError(f"task {definition.name!r} returned a coroutine instead of awaiting it")
-        stored = definition.signature.result.dump(value) if run.record.result_ttl else None
+        stored, refusal = None, ""
+        if run.record.result_ttl:
+            stored, refusal = definition.signature.result.dump_with_refusal(value)
         end_with_finish(run.entry)
         now = self.now()
         return replace(
             run.record,
             status="SUCCESSFUL",
             return_value=stored,
+            refusal=refusal,
             finished_at=now,
             # Results are what fills a store, so they keep only what ``TaskResult`` shows.
             run_us=(now - (run.record.started_at or now)) // timedelta(microseconds=1),
@@ -416,7 +419,7 @@ class TaskExecution(Execution[_Call]):
         if writer.has_seen_cancellation or failed_after_request:
             record = self.cancelled(record)
         forms = [replace(record, progress=writer.progress), _with_brief_errors(record)]
-        if record.return_value is not None:
+        if record.return_value is not None or record.refusal:
             error = ValueError("the result exceeds max_change_bytes, or the store is full")
             forms.append(self.failed(run.record, error))
         return forms

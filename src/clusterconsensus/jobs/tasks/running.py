@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from clusterconsensus.errors import ConsensusError
-from clusterconsensus.jobs.tasks.conversion import ProgressConversion
+from clusterconsensus.jobs.tasks.conversion import LossyConversion
 from clusterconsensus.jobs.tasks.execution import TaskTry
 from clusterconsensus.jobs.tasks.records import Records
 from clusterconsensus.store.caller.arguments import Duration, time_until
@@ -27,7 +27,7 @@ PROGRESS_SECONDS = 0.25
 WATCH_SECONDS = 0.05
 """A try watches for a request to cancel only after this time, so a short one costs no watch."""
 
-_PROGRESS = ProgressConversion()
+_PROGRESS = LossyConversion("the progress of a task", Any)
 
 
 class RetryLater(Exception):  # noqa: N818 - it is a request, not an error

@@ -19,7 +19,7 @@ from msgspec import Raw
 from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.unset import Unset, find_unset, restore_unset
 from clusterconsensus.jobs.functions import Function, annotation_of, name_of, wrappers_accept
-from clusterconsensus.jobs.tasks.conversion import Conversion
+from clusterconsensus.jobs.tasks.conversion import Conversion, ResultConversion
 from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, checked_json
 from clusterconsensus.store.running.job_checks import signature_of
 from clusterconsensus.store.task_record import Record
@@ -45,7 +45,7 @@ class Signature:
         annotation = self._signature.return_annotation
         # ``_type_of`` resolves the annotations of parameters, so the result is wrapped in one.
         returned = Parameter("result", Parameter.KEYWORD_ONLY, annotation=annotation)
-        self.result = Conversion(f"the result of task {name!r}", _type_of(function, returned))
+        self.result = ResultConversion(f"the result of task {name!r}", _type_of(function, returned))
         """The conversion of the function's return value."""
 
     def dump(

@@ -30,6 +30,11 @@ class LostTypes:
     def __init__(self, kind: Any) -> None:
         self._kind = kind
 
+    @property
+    def has_untyped_part(self) -> bool:
+        """Whether some part of a value arrives as plain JSON."""
+        return bool(self._open_classes)
+
     def find(self, sent: object, arrived: object) -> list[type]:
         """Return the types within a value that its decoded form lacks, unless the two are equal.
 
@@ -56,7 +61,7 @@ class LostTypes:
             bases += (bytearray, memoryview)
         lost = [each for each in missing if is_record(each) or not issubclass(each, tuple(bases))]
         changed = [each.__name__ for each in lost if not issubclass(each, _KEEP_CONTENT)]
-        if changed and self._open_classes:
+        if changed and self.has_untyped_part:
             raise TypeError(
                 f"its {changed[0]} would arrive as plain JSON: name the type in the annotation, as "
                 f"in {changed[0]}, dict[str, {changed[0]}], a dataclass or a TypedDict, or convert "
