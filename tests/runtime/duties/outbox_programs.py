@@ -5,6 +5,7 @@ Arguments: the name of a function, and a folder.
 
 import asyncio
 import contextlib
+import contextvars
 import gc
 import logging
 import os
@@ -189,6 +190,13 @@ def async_attempt_that_catches_the_error_replaces_a_broken_connection():
 def attempt_with_an_inner_task_replaces_a_broken_connection():
     async def charge(key, item):
         return await asyncio.create_task(_charge_async(key, item))
+
+    _recover(charge)
+
+
+def attempt_with_a_task_of_another_context_replaces_a_broken_connection():
+    async def charge(key, item):
+        return await asyncio.create_task(_charge_async(key, item), context=contextvars.Context())
 
     _recover(charge)
 

@@ -113,8 +113,12 @@ async def perform(
         # A lambda, or a decorator's wrapper, may return the coroutine of an async function too.
         if not inspect.isawaitable(result):
             return result
-        with caches:
-            return await result
+        try:
+            with caches:
+                return await result
+        except Exception as error:
+            integrations.note_async_failure(error)
+            raise
     finally:
         integrations.replace_broken_async_connections()
 
