@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from clusterconsensus.calls import outcomes
-from clusterconsensus.feature_levels import ATOMIC_LEVEL, FEATURE_LEVEL, TOO_LARGE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL, LIMITS_LEVEL, TOO_LARGE_LEVEL
 from clusterconsensus.store import InvalidOperationError, Put, RequestTooLargeError
 from clusterconsensus.store.model.layout import DEADLINE_BYTES
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
@@ -58,7 +58,7 @@ def test_oversized_value_raises_the_same_error_in_every_call_and_writes_nothing(
     simulate(main)
 
 
-@pytest.mark.parametrize("level", range(ATOMIC_LEVEL, FEATURE_LEVEL + 1))
+@pytest.mark.parametrize("level", range(LIMITS_LEVEL, FEATURE_LEVEL + 1))
 def test_logged_entry_fails_with_the_class_of_its_level(level):
     atomic = RequestTooLargeError if level >= TOO_LARGE_LEVEL else InvalidOperationError
     expected = [RequestTooLargeError] * 2 + [atomic] * len(oversized.ATOMIC)
