@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import ApplyError, Machine, MsgpackCodec, Refusal, Table, timer
-from clusterconsensus.errors import ReplayError
+from clusterconsensus.errors import InvalidChangeError, ReplayError
 from clusterconsensus.machine.atomic import runner
 from clusterconsensus.monitoring.class_health import stuck_work
 from tests.machine.deploys import deploy
@@ -79,6 +79,20 @@ def test_timer_that_raises_is_undone(tmp_path):
             await until(lambda: members["a"].status().methods["expire"].exceptions)
             seen = await members["a"].read(lambda inbox: (inbox.deadlines, inbox.expired))
             assert seen == ([(0.0, 0)], {1: 1})
+
+    run(main())
+
+
+@pytest.mark.essential
+def test_change_of_a_container_outside_call_is_refused(tmp_path):
+    async def main():
+        async with cluster(tmp_path) as members:
+            await members.form("a", state=Inbox())
+            with pytest.raises(InvalidChangeError, match="outside call"):
+                members["a"].state.add(1)
+            with pytest.raises(InvalidChangeError, match="outside call"):
+                await members["a"].read(lambda inbox: inbox.expired.setdefault(1, 1))
+            assert await members["a"].read(lambda inbox: (inbox.letters, inbox.expired)) == ([], {})
 
     run(main())
 
