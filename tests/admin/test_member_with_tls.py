@@ -1,10 +1,11 @@
-"""An admin listener does not silently bypass its member's certificates."""
+"""An admin listener or etcd port does not silently bypass its member's certificates."""
 
 import pytest
 
 from clusterconsensus import Tls, TransportError, sync
 from clusterconsensus.admin import Admin
 from clusterconsensus.cli import main
+from clusterconsensus.etcd import EtcdFront
 from clusterconsensus.store import Store
 
 HERE = "127.0.0.1:0"
@@ -40,3 +41,14 @@ def test_listener_beside_a_blocking_member_needs_tls(options):
         sync.beside(store, lambda each: Admin(each, address=HERE)),
     ):
         pass
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+def test_etcd_port_needs_tls_or_plain_text(options):
+    protected = Store("a", **options)
+    with pytest.raises(TransportError, match=r"tls= to EtcdFront too, or plain_text=True"):
+        EtcdFront(protected, HERE)
+    assert EtcdFront(protected, HERE, tls=options["tls"]).address
+    assert EtcdFront(protected, HERE, plain_text=True).address
+    assert EtcdFront(Store("a", **options | {"tls": None}), HERE).address

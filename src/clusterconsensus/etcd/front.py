@@ -22,7 +22,7 @@ from clusterconsensus.store.model.operations import Announce
 from clusterconsensus.store.model.validation import check
 from clusterconsensus.transport.address import format_address, is_wildcard, parse_address
 from clusterconsensus.transport.asgi.origin_check import is_loopback
-from clusterconsensus.transport.tls import Tls, check_protection
+from clusterconsensus.transport.tls import Tls, check_beside_tls, check_protection
 
 PROGRESS_SECONDS = 5.0
 
@@ -40,7 +40,8 @@ class EtcdFront:
         address: Where to listen, as ``"host:port"``.
         tls: Certificates. A client's certificate determines its permissions; without TLS, every
             client has all of them.
-        plain_text: Allow a non-loopback address without ``tls``.
+        plain_text: Allow a port without ``tls`` at a non-loopback address, or beside a member that
+            has TLS.
         advertise: The URLs of this port in the member list, where clients discover it. The default
             is ``store.client_addresses`` if set, or else ``address``, with the member's host in
             place of a wildcard.
@@ -66,6 +67,8 @@ class EtcdFront:
         allow_tls12: bool = False,
         progress_seconds: float = PROGRESS_SECONDS,
     ) -> None:
+        if store.participant.client_access.has_tls:
+            check_beside_tls("EtcdFront", address, tls, plain_text=plain_text)
         check_protection(address, tls, plain_text=plain_text)
         if not 0.01 <= progress_seconds < math.inf:
             raise SettingsError(

@@ -521,3 +521,13 @@ def check_protection(address: str, tls: Tls | None, *, plain_text: bool) -> None
         "and change everything: give the transport tls=Tls(...), or plain_text=True if the "
         "network is trusted"
     )
+
+
+def check_beside_tls(listener: str, address: str, tls: Tls | None, *, plain_text: bool) -> None:
+    """Raise ``TransportError`` if a listener would silently bypass its member's certificates."""
+    if tls is None and not plain_text:
+        raise TransportError(
+            f"the member requires certificates, but its listener at {address} would give every "
+            f"user of this host full access: pass the member's tls= to {listener} too, or "
+            "plain_text=True to allow that access"
+        )
