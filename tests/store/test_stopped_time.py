@@ -15,6 +15,7 @@ from clusterconsensus.store.member.time_of_day import TimeOfDay
 from clusterconsensus.store.model.errors import InvalidOperationError
 from clusterconsensus.store.model.operations import CheckpointLeases, GrantLease, KeyClock, Put
 from clusterconsensus.store.model.validation import check
+from clusterconsensus.store.replicated.leases import Leases
 from tests.store.client.rig import simulate
 from tests.store.lease_cluster import Cluster
 from tests.store.states import reloaded
@@ -93,6 +94,39 @@ async def test_first_read_waits_for_several_sweeps(rig):
     await asyncio.gather(*(store.put(f"{number}", "", ttl=60) for number in range(2_500)))
     (store,) = await restart(rig, 100)
     assert (await store.range(limit=1)).count == 0
+
+
+def end_no_leases(monkeypatch):
+    """Let the master's checkpoints delete nothing, as if an endless backlog came first."""
+    monkeypatch.setattr(Leases, "due", lambda self, spare_after_ms: iter(()))
+
+
+@pytest.mark.slow
+@simulated
+async def test_backlog_after_a_stop_leaves_requests_time_to_succeed(rig, monkeypatch):
+    store, *_ = await rig.cluster("abc")
+    await store.put("code", "", ttl=60)
+    end_no_leases(monkeypatch)
+    store, *_ = await restart(rig, 100)
+    await store.participant.wait_for_master()
+    began = rig.world.now
+    calls = store.counter("runs").add(timeout=0.4), store.get("other", timeout=0.4)
+    assert await asyncio.gather(*calls) == [1, None]
+    assert 0.15 < rig.world.now - began < 0.3
+
+
+@pytest.mark.slow
+@simulated
+async def test_backlog_long_after_a_start_delays_no_request(rig, monkeypatch):
+    await rig.cluster("a")
+    (store,) = await restart(rig, 1)
+    await store.put("code", "", ttl=30)
+    await asyncio.sleep(29.9)
+    end_no_leases(monkeypatch)
+    await asyncio.sleep(0.2)
+    began = rig.world.now
+    assert await store.get("other") is None
+    assert rig.world.now - began < 0.1
 
 
 @pytest.mark.essential

@@ -136,13 +136,16 @@ class StoreOnParticipant(BaseStore):
             "clusterconsensus.sync.Store, whose calls may come from any thread",
         )
         self.internals.reopen()
-        if not self.participant.client_access.term():  # this member has never known a master
-            self.state.may_have_expired_keys = False
         self._running = [
             asyncio.create_task(self._housekeeping.run(), name="store housekeeping"),
             asyncio.create_task(self._follow_member(), name="store member events"),
             asyncio.create_task(self._announce(), name="store announcing"),
         ]
+        if self.participant.client_access.term():
+            opening = self._reads.restart_gate.open()
+            self._running.append(asyncio.create_task(opening, name="store restart gate"))
+        else:  # this member has never known a master
+            self.state.may_have_expired_keys = False
 
     async def aclose(self) -> None:
         """Release the locks and leases of this store, and end its watches.

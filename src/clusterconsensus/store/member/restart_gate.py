@@ -44,23 +44,31 @@ class RestartGate:
         self._participant = participant
         self._state = state
         self._queue = asyncio.Lock()
-        """Lets one request do the waiting, and keeps the others in order."""
+        """Lets only one request poll."""
         self._opens_at: float | None = None
         """When the wait ends at the latest; None until this member has caught up with a master."""
+
+    async def open(self) -> None:
+        """Wait without a request, so that a backlog of much later cannot delay the first one."""
+        with contextlib.suppress(ConsensusError):
+            await self._participant.wait_for_master()
+            await self.wait(None, 4 * MAX_WAIT_SECONDS)
 
     async def wait(self, timeout: float | None, default_seconds: float) -> float | None:
         """Wait within a request's timeout, and return the timeout that is left for the request.
 
+        The deletions get half of the timeout, so that a backlog makes no request fail.
         This raises no ``ConsensusError``: the request then fails with the error that suits it.
         """
         if not self._state.may_have_expired_keys:
             return timeout
         loop = asyncio.get_running_loop()
-        ends_at = loop.time() + (default_seconds if timeout is None else timeout)
+        seconds = default_seconds if timeout is None else timeout
+        ends_at = loop.time() + seconds
         with contextlib.suppress(ConsensusError, TimeoutError):
-            async with asyncio.timeout_at(ends_at), self._queue:
+            await self._participant.read(lambda _: None, timeout=seconds)
+            async with asyncio.timeout((ends_at - loop.time()) / 2), self._queue:
                 if self._state.may_have_expired_keys:
-                    await self._participant.read(lambda _: None, timeout=ends_at - loop.time())
                     await self._until_deleted()
                     self._state.may_have_expired_keys = False
         return max(POLL_SECONDS, round(ends_at - loop.time(), 2))
