@@ -27,6 +27,8 @@ class _Lifetime:
     kv: KeyValue
     earliest: float
     latest: float
+    term: int
+    """The term of the key clock before the TTL began."""
 
 
 class ExpiryActors(RecipeActors):
@@ -44,7 +46,9 @@ class ExpiryActors(RecipeActors):
         self._checked_at = 0.0
         self._wrong_clocks: set[str] = set()
         """The machines whose wall clock has been wrong."""
-        self._had_one_voter = False
+        self._fewest_voters = len(cluster.machines)
+        self._term = 0
+        """The term of the key clock at the last check."""
         self._delayed_at: dict[bytes, tuple[float, float]] = {}
         """For each entry, the true and the replicated time before its delay or backoff began."""
 
@@ -82,7 +86,8 @@ class ExpiryActors(RecipeActors):
 
     def check(self) -> None:
         self._wrong_clocks |= {id for id, each in self.cluster.machines.items() if each.wall_skew}
-        self._had_one_voter |= len(self.cluster.voters()) == 1
+        if voters := self.cluster.voters():
+            self._fewest_voters = min(self._fewest_voters, len(voters))
         while found := self.reference.next_revision(b"", self._revision):
             self._revision, events = found
             for event in events:
@@ -90,11 +95,15 @@ class ExpiryActors(RecipeActors):
                     (self._on_deleted if event.deleted else self._on_written)(event.kv)
         for id in self.reference.state().leases:
             self._absent_at.setdefault(id, self._checked_at)
-        self._checked_at = self.now
+        self._checked_at, self._term = self.now, self._current_term()
         for key, lifetime in self._lifetimes.items() if self.clocks_agree else ():
             # A new master that has restarted may count the TTL once more.
             if any(self.is_overdue(each, lifetime.latest, TTL_SECONDS) for each in self.processes):
                 self.stuck("T7", f"{key!r} has not expired since {lifetime.latest:.3f} s")
+
+    def _current_term(self) -> int:
+        key_clock = self.reference.state().leases.key_clock
+        return key_clock.term if key_clock else 0
 
     def _on_written(self, kv: KeyValue) -> None:
         before = self._lifetimes.get(kv.key)
@@ -105,14 +114,15 @@ class ExpiryActors(RecipeActors):
             self._on_deleted(kv)  # an addition may start a new window only once the last is over
         if not keeps_ttl:
             earliest = self._absent_at.get(kv.lease, self._checked_at)
-            self._lifetimes[kv.key] = _Lifetime(kv, earliest, self.now)
+            self._lifetimes[kv.key] = _Lifetime(kv, earliest, self.now, self._term)
 
     def _on_deleted(self, kv: KeyValue) -> None:
         lifetime = self._lifetimes.pop(kv.key)
         seconds = self.now - lifetime.earliest
         # An operator's deletion can arrive late, and hit a later value of the key.
         is_natural = self.clocks_agree and not self.revoked
-        # A new master counts a stop by the wall clocks, of which one may be wrong among several.
-        is_time_known = len(self._wrong_clocks) <= (0 if self._had_one_voter else 1)
-        if is_natural and is_time_known and seconds < TTL_SECONDS:
+        # Only a new master reads the wall clocks, and only a majority of them can mislead it.
+        has_new_master = lifetime.term != self._current_term()
+        may_be_misled = has_new_master and len(self._wrong_clocks) > self._fewest_voters // 2
+        if is_natural and not may_be_misled and seconds < TTL_SECONDS:
             self.broken("T11", f"{kv.key!r} expired after at most {seconds:.3f} s")
