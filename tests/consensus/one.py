@@ -119,8 +119,8 @@ class One:
         """Report all entries that the replica asked to apply as applied."""
         return self.turn(events.Applied(self.local.apply_asked, self.local.apply_asked))
 
-    def lead(self) -> list[Effect]:
-        """Win an election with b's vote, and commit the new ballot's first entry with b."""
+    def win(self) -> list[Effect]:
+        """Win an election with b's vote."""
         self.now = max(self.now, self.replica.election.deadline)
         self.tick()
         candidacy = self.replica.election.candidacy
@@ -129,7 +129,12 @@ class One:
         self.receive(B, ProbeReply(ballot, Refusal.NONE, FIRST, last))
         found = self.receive(B, Promise(ballot, Refusal.NONE, ballot, last))
         assert self.local.leads
-        self.receive(B, Accepted(ballot, self.local.log.last_seq, 1, 1, 1))
+        return found
+
+    def lead(self) -> list[Effect]:
+        """Win an election, and commit the new ballot's first entry with b."""
+        found = self.win()
+        self.receive(B, Accepted(self.ballot, self.local.log.last_seq, 1, 1, 1))
         assert self.local.role.value == "master"
         self.apply()
         return found

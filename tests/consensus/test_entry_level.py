@@ -6,9 +6,9 @@ import pytest
 
 from clusterconsensus import WrongDirectoryError
 from clusterconsensus.consensus import effects, events
-from clusterconsensus.consensus.messages import Accept, Accepted, Group
+from clusterconsensus.consensus.messages import Accept, Accepted, Action, Group
 from clusterconsensus.consensus.sessions import decode_groups, encode_groups, encode_requests
-from clusterconsensus.consensus.types import Entry, EntryKind
+from clusterconsensus.consensus.types import Entry, EntryKind, Member
 from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL, SALT_LEVEL
 from tests.consensus.one import FIRST, A, B, C, One, noop, of_kind, sent
 
@@ -33,6 +33,15 @@ def one_level(one: One) -> int:
 def hear(one: One, *levels: int) -> None:
     for name, level in zip((B, C), levels, strict=False):
         one.receive(name, Accepted(one.ballot, 2, 1, 0, 0, level))
+
+
+def beat(one: One, *levels: int) -> None:
+    """Send a heartbeat, to which followers with the whole log and these levels respond."""
+    number = sent(one.tick(one.local.settings.heartbeat_seconds), Accept)[-1].round
+    local = one.local
+    for name, level in zip((B, C), levels, strict=False):
+        progress = local.log.last_seq, number, local.applied, local.checksum
+        one.receive(name, Accepted(one.ballot, *progress, level))
 
 
 def test_entries_use_new_feature_level_only_when_all_members_support_it() -> None:
@@ -105,24 +114,19 @@ def test_a_rise_of_the_feature_level_is_logged_once_without_a_change() -> None:
 
 @pytest.mark.essential
 def test_report_of_a_member_that_has_fallen_silent_does_not_raise_the_level() -> None:
-    """The member may have been stopped for a rollback."""
+    """The member may have been stopped for a rollback. An idle heartbeat shows its return."""
     one = One()
     one.lead()
     master = one.replica.master
 
-    def beat(*levels: int) -> None:
-        accepts = sent(one.tick(one.local.settings.heartbeat_seconds), Accept)
-        for name, level in zip((B, C), levels, strict=False):
-            one.receive(name, Accepted(one.ballot, 2, accepts[-1].round, 0, 0, level))
-
-    beat(FEATURE_LEVEL - 1, FEATURE_LEVEL)
+    beat(one, FEATURE_LEVEL - 1, FEATURE_LEVEL)
     assert one.local.level_held_by == ("b",)
     silent_at = one.local.now + one.local.settings.election_timeout_seconds
     while one.local.now <= silent_at:
-        beat(FEATURE_LEVEL - 1)
-    beat(FEATURE_LEVEL)
+        beat(one, FEATURE_LEVEL - 1)
+    beat(one, FEATURE_LEVEL)
     assert (master.rules_level(), one.local.level_held_by) == (FEATURE_LEVEL - 1, ("c",))
-    beat(FEATURE_LEVEL, FEATURE_LEVEL)
+    beat(one, FEATURE_LEVEL, FEATURE_LEVEL)
     assert (master.rules_level(), one.local.level_held_by) == (FEATURE_LEVEL, ())
 
 
@@ -156,3 +160,30 @@ def test_each_entry_gets_its_own_salt_once_all_members_support_that() -> None:
     assert salt(1) == b""
     hear(one, SALT_LEVEL, SALT_LEVEL)
     assert len({salt(2), salt(3), b""}) == 3
+
+
+@pytest.mark.essential
+def test_first_change_of_a_cluster_waits_for_the_levels_of_a_majority() -> None:
+    """A level that the majority cannot decode would stop the cluster."""
+    one = One()
+    one.win()
+    one.turn(events.SubmitLocal(1, group(1)))
+    hear(one, FEATURE_LEVEL - 1)
+    (held,) = decode_groups(one.local.log.entry(3).payload)
+    assert held.level == FEATURE_LEVEL - 1
+
+
+@pytest.mark.essential
+def test_level_rises_only_when_a_removed_member_knows_of_its_removal() -> None:
+    """Until then it receives the log, and would fail at an entry of the new level."""
+    one = One()
+    one.lead()
+    master = one.replica.master
+    beat(one, FEATURE_LEVEL, FEATURE_LEVEL - 1)
+    one.turn(events.ChangeMemberLocal(1, Action.REMOVE, Member("c", ""), 1, False))
+    assert C not in one.local.log.configuration.everyone
+    assert master.rules_level() == FEATURE_LEVEL - 1
+    for _ in range(2):
+        beat(one, FEATURE_LEVEL, FEATURE_LEVEL - 1)
+    assert C not in master.progress
+    assert master.rules_level() == FEATURE_LEVEL

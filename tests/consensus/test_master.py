@@ -412,19 +412,6 @@ def test_cluster_feature_level_is_minimum_over_members() -> None:
     assert {beat.level for beat in sent(one.tick(0.1), Accept)} == {FEATURE_LEVEL}
 
 
-def test_removed_member_does_not_hold_the_feature_level_back() -> None:
-    one = led()
-    master = one.replica.master
-    master.append_configuration(configuration_entry(3, one.ballot, A, B, C, D).payload)
-    for name, level in ((D, 2), (B, FEATURE_LEVEL), (C, FEATURE_LEVEL)):
-        one.receive(name, Accepted(one.ballot, 2, 1, 0, 0, level))
-    assert master.rules_level() == 2
-    master.keep_sending[D] = math.inf
-    master.append_configuration(configuration_entry(4, one.ballot, A, B, C).payload)
-    assert D in master.progress
-    assert master.rules_level() == FEATURE_LEVEL
-
-
 def test_changes_use_feature_level_supported_by_all_members() -> None:
     one = led()
     master = one.replica.master
