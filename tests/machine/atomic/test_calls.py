@@ -10,6 +10,7 @@ import io
 import itertools
 import json
 import pickle
+import struct
 import threading
 from array import array
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ import pydantic
 import pytest
 
 from clusterconsensus import Machine, Refusal, SettingsError, Table, query
+from clusterconsensus.machine.atomic import calls
 from clusterconsensus.machine.atomic.calls import running_call
 from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 from clusterconsensus.runtime.versions.replay.program import program_of
@@ -110,6 +112,36 @@ def test_interrupt_is_undone():
     assert_undone(interrupt, KeyboardInterrupt)
 
 
+class Stream(Machine, atomic_since=1):
+    sizes: list[int] = []
+    data: bytearray = bytearray(b"a")
+
+    def feed(self, chunk: bytes) -> int:
+        self.sizes.append(len(chunk))
+        self.data += chunk
+        try:
+            return self._header()
+        except struct.error:
+            raise Refusal("too short") from None
+
+    def _header(self):
+        view = memoryview(self.data)
+        return struct.unpack_from(">Q", view)[0]
+
+    def view(self, chunk: bytes) -> int:
+        self.data += chunk
+        return memoryview(self.data)
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(("method", "error"), [("feed", Refusal), ("view", TypeError)])
+def test_bytearray_is_restored_although_the_call_has_a_memoryview_of_it(method, error):
+    stream = Stream()
+    with pytest.raises(error):
+        with_context(getattr(stream, method))(b"bc")
+    assert vars(stream) == vars(Stream())
+
+
 def share(self):
     self.accounts = self.notes["round"] = {}
 
@@ -190,6 +222,44 @@ def test_query_and_other_threads_see_plain_dicts():
 
     bank.run(let_thread_read)
     assert (type(seen[0]), seen[1], bank.as_json()) == (dict, [8, 9, 10], "{}")
+
+
+def test_copy_is_complete_if_another_threads_call_ends_while_it_is_made():
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    class EndsCall:
+        def __getstate__(self):
+            state = super().__getstate__()
+            may_end.set()
+            thread.join()
+            return state
+
+    class Shop(Runs, Machine, EndsCall, atomic_since=1):
+        items: list[int] = []
+
+    shop = Shop()
+    shop.items.append(1)
+    thread = threading.Thread(target=shop.run, args=[lambda _: (has_begun.set(), may_end.wait())])
+    thread.start()
+    has_begun.wait()
+    assert copy.copy(shop).items == [1]
+
+
+def test_direct_calls_of_two_threads_do_not_both_set_a_scope(monkeypatch):
+    bank = Bank()
+    seen = []
+
+    def begin_after_another_call(machine, name):
+        monkeypatch.undo()
+        thread = threading.Thread(target=lambda: seen.append(bank.run(running_call)))
+        thread.start()
+        thread.join()
+        return calls.Call(machine, name)
+
+    monkeypatch.setattr(calls, "Call", begin_after_another_call)
+    assert bank.run(running_call)
+    assert seen == [None]
+    assert bank.run(running_call)
 
 
 def test_call_saves_only_what_it_uses():

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from threading import get_ident
+from traceback import clear_frames
 from typing import Any
 
 from clusterconsensus.machine.atomic.journal import Journal, reachable
@@ -17,6 +18,8 @@ from clusterconsensus.machine.atomic.table import Pending, Table, plain
 
 _in_earlier_version: set[int] = set()
 """The ids of the atomic machines that are running a call of a version before ``atomic_since``."""
+_direct_calls: dict[int, object] = {}
+"""By the id of a machine, a token of its direct call. Only one thread at a time may set a scope."""
 
 
 class Call:
@@ -71,7 +74,8 @@ class Call:
                 self.values.update({name: plain(each) for name, each in self.values.items()})
             else:
                 _detach(error)
-                self.journal.undo()
+                result = None  # it may be a memoryview
+                self._undo(error)
             raise
         else:
             self._commit(machine)
@@ -87,6 +91,15 @@ class Call:
         for pending in self._pending:
             pending.commit()
         self.values.update(self._plan.get_stored(machine))
+
+    def _undo(self, error: BaseException | None) -> None:
+        try:
+            self.journal.undo()
+        except BufferError:  # a local variable, such as a memoryview, fixes a bytearray's size
+            while error is not None:
+                clear_frames(error.__traceback__)
+                error = error.__context__
+            self.journal.undo()
 
     # -- during the call
 
@@ -199,7 +212,14 @@ def call_directly(function: Callable[..., Any], args: Sequence[Any], named: dict
     machine = args[0]
     if id(machine) in _in_earlier_version or running_call(machine):
         return function(*args, **named)
-    return Call(machine, function.__name__).run(machine, function, args, named)
+    token = object()
+    try:
+        if _direct_calls.setdefault(id(machine), token) is not token:
+            return function(*args, **named)
+        return Call(machine, function.__name__).run(machine, function, args, named)
+    finally:
+        if _direct_calls.get(id(machine)) is token:
+            del _direct_calls[id(machine)]
 
 
 @contextmanager

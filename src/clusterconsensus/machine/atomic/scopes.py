@@ -13,8 +13,6 @@ from threading import get_ident
 from types import GetSetDescriptorType
 from typing import Any, Protocol
 
-from clusterconsensus.machine.atomic.table import plain
-
 _MISSING = object()
 
 
@@ -90,7 +88,7 @@ def add_gates(kind: type, names: Iterable[str]) -> None:
 
 
 def hide_scopes(kind: type[Any]) -> None:
-    """Let ``vars``, ``copy`` and ``pickle`` see all attributes of a class, also during a call."""
+    """Let ``vars`` see all attributes of a class, also during a call."""
     stored = storage_of(kind).__get__
 
     def attributes(machine: object) -> dict[str, Any]:
@@ -103,13 +101,6 @@ def hide_scopes(kind: type[Any]) -> None:
     class Atomic:
         __slots__ = ()
         __dict__ = property(attributes)
-
-        def __getstate__(self) -> object:
-            state = super().__getstate__()
-            if type(stored(self)) is not Scope:
-                return state
-            values = {name: plain(value) for name, value in vars(self).items()}
-            return (values, state[1]) if type(state) is tuple else values
 
     # A class that exists already cannot be given a member named ``__dict__``.
     kind.__bases__ = (Atomic, *kind.__bases__)
