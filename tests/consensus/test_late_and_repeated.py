@@ -113,9 +113,9 @@ def test_late_acknowledgement_lowers_neither_round_nor_contact_nor_condition():
     one.tick(one.local.settings.heartbeat_seconds)
     report(one, condition=Condition.UNCOMPARED)
     progress = one.replica.master.progress[B]
-    before = progress.round, progress.contact_at, progress.answer, progress.condition
+    before = progress.round, progress.contact_at, progress.answer, progress.copy.condition
     report(one, number=progress.round - 1)
-    assert (progress.round, progress.contact_at, progress.answer, progress.condition) == before
+    assert (progress.round, progress.contact_at, progress.answer, progress.copy.condition) == before
 
 
 def test_response_to_a_forgotten_round_does_not_lower_the_last_contact():

@@ -28,7 +28,7 @@ def follower(local, version=3, **fields):
     progress = Progress(1, local.now)
     own = {"probing": False, "level": FEATURE_LEVEL, "program": PROGRAM, "build": Build(version)}
     for name, value in (own | fields).items():
-        setattr(progress, name, value)
+        setattr(progress.copy if hasattr(progress.copy, name) else progress, name, value)
     return progress
 
 

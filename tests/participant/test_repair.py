@@ -245,7 +245,7 @@ def test_copy_that_was_changed_behind_the_log_is_repaired(tmp_path, kind, change
             await form(members, kind(), kind(), kind())
             master = await members.has_master()
             progress = master._driver.replica.master.progress
-            await until(lambda: all(each.matched_seq for each in progress.values()))
+            await until(lambda: all(each.copy.matched_seq for each in progress.values()))
             victim = master if changed == "a" else members["b" if master is members["c"] else "c"]
             held = content(victim.state)
             held.append(1) if kind is Till else held.update(x=1)
@@ -454,7 +454,7 @@ def test_restarts_and_transfers_do_not_digest_a_large_custom_state(tmp_path, mon
             master = await members.has_master()
             schedule = master._driver.reconciler._comparison._schedule
             followers = master._driver.replica.master.progress
-            await until(lambda: all(each.matched_seq for each in followers.values()))
+            await until(lambda: all(each.copy.matched_seq for each in followers.values()))
             assert not digests
             assert schedule._next_periodic_round(is_whole=False)[0] > master._driver.clock() + 1000
 

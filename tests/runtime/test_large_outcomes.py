@@ -15,7 +15,7 @@ def test_response_waits_for_its_entry_unless_the_member_is_removed(role, deliver
     host, deliver, outcome = Mock(settings=Settings()), Mock(), bytes(LARGE_BYTES + 1)
     applier, replica = host.parts.applier, host.parts.replica
     applier.applied, applier.sessions = 6, {1: Mock(outcomes={1: outcome})}
-    replica.master.progress = {"b": Mock(level=REPAIR_LEVEL, condition=min(Condition))}
+    replica.master.progress = {"b": Mock(level=REPAIR_LEVEL, copy=Mock(condition=min(Condition)))}
     replica.local.role = role
     large = LargeOutcomes(host, deliver)
     references = tuple(large.shorten("b", 7, 1, 1, [outcome]))
@@ -31,7 +31,9 @@ def test_each_large_outcome_of_a_group_is_resolved_by_its_own_number():
     outcomes = b"a" * (LARGE_BYTES + 1), b"small", b"c" * (LARGE_BYTES + 1)
     host.parts.applier.applied = 7
     host.parts.applier.sessions = {1: Mock(outcomes=dict(enumerate(outcomes, 4)))}
-    host.parts.replica.master.progress = {"b": Mock(level=REPAIR_LEVEL, condition=min(Condition))}
+    host.parts.replica.master.progress = {
+        "b": Mock(level=REPAIR_LEVEL, copy=Mock(condition=min(Condition)))
+    }
     large = LargeOutcomes(host, deliver)
     references = tuple(large.shorten("b", 7, 1, 4, outcomes))
     assert max(map(len, references)) < LARGE_BYTES

@@ -260,8 +260,8 @@ def make_schedule(is_small, seconds=0.0):
     """Return the schedule of a new master, and its followers, whose copies have matched."""
     host, follower = make_host(), Progress(1, 0)
     local = host.parts.replica.local
-    local.build = follower.build = Build(1)
-    follower.program, follower.matched_at = local.program, -100
+    local.build = follower.copy.build = Build(1)
+    follower.copy.program, follower.copy.matched_at = local.program, -100
     digester = MagicMock(was_small=is_small, whole_seconds=seconds, sample_seconds=0)
     digester.is_small.return_value = is_small
     rounds = schedule.Schedule(host, digester)
@@ -302,7 +302,7 @@ def test_large_state_is_sampled_once_per_period():
 def test_follower_that_never_matches_gets_a_burst_of_comparisons_and_then_one_per_period():
     async def main():
         rounds, followers = make_schedule(is_small=True, seconds=100 * schedule.URGENT_SHARE)
-        followers[B].matched_at = -math.inf
+        followers[B].copy.matched_at = -math.inf
         found = await rounds_at(rounds, followers, 250, is_urgent=True)
         assert found == [*range(schedule.URGENT_BURST + 1), 100, 200]
 
@@ -314,8 +314,8 @@ def test_silent_follower_is_asked_once_per_heartbeat_until_its_round_times_out()
         one = One(voters=(A, B))
         one.lead()
         follower = one.replica.master.progress[B]
-        follower.program = one.local.program = 7
-        follower.condition = Condition.INTACT
+        follower.copy.program = one.local.program = 7
+        follower.copy.condition = Condition.INTACT
         host = make_host(one, heartbeat_seconds=0.25, election_timeout_seconds=2)
         host.first_number, asked = 1, []
         host.messenger.send.side_effect = lambda _, request: asked.append((request.number, now()))

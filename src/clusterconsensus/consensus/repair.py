@@ -47,7 +47,7 @@ class Repairs:
         """Start the transfers whose snapshot is durable, and drop requests that are obsolete."""
         snapshot = self._local.snapshot
         for name, seq in tuple(self.waiting.items()):
-            if name not in followers or followers[name].condition < Condition.DIVERGED:
+            if name not in followers or followers[name].copy.condition < Condition.DIVERGED:
                 del self.waiting[name]
             elif snapshot is not None and 0 < seq <= snapshot.seq:
                 del self.waiting[name]

@@ -33,8 +33,8 @@ def supported_versions(
     for name in local.log.configuration.everyone:
         if (progress := followers.get(name)) is not None:
             is_present = not progress.probing and progress.contact_at > since
-            is_confirmed = is_present and progress.condition is Condition.INTACT
-            versions[name] = max(1, progress.build.version) if is_confirmed else 0
+            is_confirmed = is_present and progress.copy.condition is Condition.INTACT
+            versions[name] = max(1, progress.copy.build.version) if is_confirmed else 0
     return versions
 
 
@@ -48,5 +48,5 @@ def holding_back(local: ReplicaState, followers: Mapping[Incarnation, Progress])
 
 def first_version(local: ReplicaState, followers: Mapping[Incarnation, Progress]) -> int:
     """Return the version for a cluster's first change. Absent members are assumed to support it."""
-    reported = [each.build.version for each in followers.values() if each.level]
+    reported = [each.copy.build.version for each in followers.values() if each.level]
     return min([local.build.version, *reported])

@@ -223,7 +223,7 @@ def test_installing_voter_lets_the_others_lead(tmp_path):
             local = driver_of(members["n"]).replica.local
             assert local.election_delay() >= 2 * STEADY.election_timeout_seconds
             replica = driver_of(members["a"]).replica
-            await until(lambda: replica.master.progress[local.name].is_suspect)
+            await until(lambda: replica.master.progress[local.name].copy.is_suspect)
             assert replica.membership.handover.best() != local.name
             election = driver_of(members["n"]).replica.election
             deadline = election.deadline

@@ -110,7 +110,8 @@ class _Copier:
         """Copy a key or a member of a set, at once with the parts on which its hash may depend."""
         earlier_steps = len(self.pending)
         made = self.copy(value)
-        if type(value).__hash__ is not object.__hash__:
+        kind: Any = type(value)
+        if kind.__hash__ is not object.__hash__:
             while len(self.pending) > earlier_steps:
                 self.pending.pop()()
         return made

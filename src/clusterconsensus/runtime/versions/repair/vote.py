@@ -29,8 +29,11 @@ def takes_part(local: ReplicaState, own: Summary, progress: Progress, report: Su
     return (
         report.checksum == own.checksum
         and bool(report.whole_digests and own.whole_digests)
-        and (progress.program, progress.build.packages) == (local.program, local.build.packages)
-        and not (progress.build.is_new or local.build.is_new or progress.had_other_packages)
+        and (progress.copy.program, progress.copy.build.packages)
+        == (local.program, local.build.packages)
+        and not (
+            progress.copy.build.is_new or local.build.is_new or progress.copy.had_other_packages
+        )
     )
 
 
@@ -43,9 +46,10 @@ def needs_whole_match(local: ReplicaState, followers: Mapping[Incarnation, Progr
     alike = {
         name: progress
         for name, progress in followers.items()
-        if (progress.program, progress.build.packages) == (local.program, local.build.packages)
+        if (progress.copy.program, progress.copy.build.packages)
+        == (local.program, local.build.packages)
     }
-    is_any_excluded = any(progress.had_other_packages for progress in alike.values())
+    is_any_excluded = any(progress.copy.had_other_packages for progress in alike.values())
     return is_any_excluded and is_majority(local.log.voters, list(alike))
 
 
@@ -92,7 +96,7 @@ def undisputed_voter(
         return None
     for name, progress in reachable.items():
         copy = copies[name]
-        is_alike = (progress.program, copy.checksum) == (local.program, own.checksum)
+        is_alike = (progress.copy.program, copy.checksum) == (local.program, own.checksum)
         digests = copy.whole_digests
         is_disputed = any(other.whole_digests not in (None, digests) for other in copies.values())
         if name in local.log.voters and digests and is_alike and not is_disputed:
