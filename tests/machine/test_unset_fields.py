@@ -9,7 +9,7 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import BaseModel, Field
 
-from clusterconsensus import InvalidChangeError, Machine, MethodCall, sync
+from clusterconsensus import InvalidChangeError, Machine, MethodCall, outbox, sync
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.feature_levels import UNSET_LEVEL
 from clusterconsensus.machine import call, query
@@ -21,6 +21,7 @@ from tests.machine.defaults import logged, taking
 from tests.machine.deploys import LOG_ONLY, form_cluster
 from tests.machine.helpers import NOW, restarted, through
 from tests.participant.helpers import cluster, run
+from tests.runtime.duties.outbox_world import simulate
 from tests.support.patience import PATIENCE
 from tests.system.cluster_lifecycle.releases import ALL_RELEASES, unpacked
 
@@ -82,6 +83,27 @@ def test_equal_calls_keep_their_own_unset_fields_on_all_members_and_in_a_replay(
                 assert await members[name].read(stored) == expected
 
     run(main())
+
+
+@pytest.mark.essential
+def test_method_of_an_outbox_gets_the_unset_fields_of_its_item():
+    class Shop(Machine):
+        unpaid: dict[str, Patch] = {}  # noqa: RUF012
+        results: list[str] = []  # noqa: RUF012
+
+        def order(self, patch: Patch) -> None:
+            self.unpaid["a"] = patch
+
+        @outbox("unpaid")
+        def charged(self, key: str, patch: Patch, result: str) -> None:
+            self.results += patch.model_dump(exclude_unset=True)
+
+    async def scenario(members):
+        await members["a"].call(Shop.order, Patch(name="a"))
+        await asyncio.sleep(1)
+        assert await members.results() == ["name"]
+
+    simulate(scenario, kind=Shop)
 
 
 def test_snapshot_keeps_the_unset_fields_of_a_stored_argument():
