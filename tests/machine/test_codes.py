@@ -130,7 +130,18 @@ def test_logged_call_is_refused_if_a_code_has_moved(types, plain):
     old, new = editions(types)
     call = sent(old.Shop(), ["take", [plain], {}])
     assert not objection(old.Shop(), CODEC, *call)
-    assert "would be read as" in objection(new.Shop(), CODEC, *call)
+    for _ in range(2):  # a refusal is not remembered as a pass
+        assert "would be read as" in objection(new.Shop(), CODEC, *call)
+
+
+def test_values_get_other_names_in_two_deploys():
+    wrong, between = editions("T = Enum('Plan', 'FREE <STARTER PRO¦WAS_2 WAS_3>')")
+    right, _ = editions("T = Enum('Plan', 'FREE PRO STARTER')")
+    shop = wrong.Shop()
+    shop.value = wrong.T.STARTER
+    with pytest.raises(TypeError, match="would be read as"):
+        loaded(right, shop.snapshot())
+    assert loaded(right, loaded(between, shop.snapshot()).snapshot()).value is right.T.PRO
 
 
 def test_named_tuples_in_data_without_tables_are_checked():
