@@ -24,6 +24,14 @@ class Customer:
     wants_mail: bool = True
 
 
+@dataclass
+class Completed:
+    wants_mail: bool | None = None
+
+    def __post_init__(self):
+        self.wants_mail = {None: True, True: True}[self.wants_mail]
+
+
 @attrs.define
 class Attributed:
     wants_mail: bool = True
@@ -77,6 +85,7 @@ def received(annotation, plain):
         (Customer, WRONG),
         (Customer, {"wants mail": False}),
         (Customer, {"wants-mail": False, **dict.fromkeys(map(str, range(100)))}),
+        (Completed, WRONG),
         (Attributed, WRONG),
         (Camel, {"wants_mail": False}),
         (Model, WRONG),
@@ -156,3 +165,11 @@ def test_error_for_an_undecodable_result_states_that_the_call_took_effect():
     with pytest.raises(ApplyError, match=r"^the call took effect.*Invalid enum value 2") as raised:
         method_of(Shop, "take").result(2)
     assert str(pickle.loads(pickle.dumps(raised.value))) == str(raised.value)
+
+
+def test_exception_of_a_results_record_states_that_the_call_took_effect():
+    class Mailer(Machine):
+        def customer(self) -> Completed: ...
+
+    with pytest.raises(ApplyError, match=r"^the call took effect.*KeyError: False"):
+        method_of(Mailer, "customer").result({"wants_mail": False})

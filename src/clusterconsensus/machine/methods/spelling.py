@@ -81,7 +81,9 @@ def _check_keys(method: Method, kind: type, plain: dict[Any, Any], value: Any) -
             continue
         for field in fields_by_spelling.get(_spelling(key), ()):
             is_retired = f"{kind.__name__}.{key}" in method.retired
-            if field.key not in plain and _has_default(value, field) and not is_retired:
+            # Only a validator of pydantic sees the keys; ``__post_init__`` does not.
+            is_renamed = method.takes_models and not _has_default(value, field)
+            if field.key not in plain and not (is_renamed or is_retired):
                 raise TypeError(
                     f"{kind.__name__} has no field {key!r:.80}, so {field.key!r} would get its "
                     f"default: write {field.key!r}"
