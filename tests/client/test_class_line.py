@@ -1,6 +1,7 @@
 """On a line, a class's calls keep the results, errors, timeouts and permissions of HTTP."""
 
 import asyncio
+import math
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
@@ -334,3 +335,13 @@ async def test_threads_of_a_blocking_client_get_their_own_results_in_one_session
         sessions = await gather(asyncio.wrap_future(pool.submit(work, n)) for n in range(threads))
     assert len(set().union(*sessions)) == 1
     assert threads > 1 or not shops.http
+
+
+@with_shops
+async def test_blocking_calls_accept_an_endless_timeout(shops):
+    member = await shops.start()
+    client = sync.Client(member.member.address, "shop", timeout=math.inf)
+    shops.stack.push_async_callback(asyncio.to_thread, client.close)
+    await shops.wait_for_line(lambda: asyncio.to_thread(client.call, Shop.describe, 0))
+    assert await asyncio.to_thread(client.read, Shop.sum) == 0
+    assert not shops.http
