@@ -72,6 +72,7 @@ def test_commands_and_events_reach_only_their_namespace(app, shop):
         ("/1", {}, "path '1'"),
         ("/staging", {}, "path 'staging'"),
         ("", {"transport_options": {"global_keyprefix": "shop"}}, "global_keyprefix"),
+        ("", {"transport_options": {"namespace": "shop"}}, "option namespace"),
         ("", {"virtual_host": "shop"}, "virtual_host"),
     ],
 )
