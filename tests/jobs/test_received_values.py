@@ -213,6 +213,16 @@ def test_task_succeeds_although_only_its_reader_would_get_another_value(jobs, va
     assert Jobs(jobs.store).get_result(result.id).value == plain
 
 
+@pytest.mark.parametrize("number", [float("nan"), float("inf")])
+@pytest.mark.parametrize("kind", [dict, dict[str, float | None]])
+def test_refusal_of_a_number_that_json_lacks_does_not_advise_an_annotation(jobs, kind, number):
+    def measure(values): ...
+
+    measure.__annotations__["values"] = kind
+    with pytest.raises(ValueError, match=r"would change to None: JSON has no NaN.*use None"):
+        jobs.task(measure).enqueue({"mean": number})
+
+
 def test_untyped_bytes_are_refused_and_fail_the_task_that_returns_them(jobs):
     @jobs.task
     def encode(value: dict):
