@@ -63,6 +63,7 @@ MAX_SYNC_DELAY_MS = 20
 """With longer syncs, a turn has too few operations."""
 STAGES = (
     "classes",
+    "class_calls",
     "store",
     "remote",
     "web",
@@ -143,6 +144,8 @@ class Benchmark:
             path = self._directory / f"round-{number}"
             if "classes" in self._stages:
                 self._attempt("classes", partial(self._classes, path))
+            if "class_calls" in self._stages:
+                self._attempt("class_calls", partial(self._class_calls, path))
             if "store" in self._stages:
                 self._attempt("store", partial(self._store, path))
             if "remote" in self._stages:
@@ -204,6 +207,9 @@ class Benchmark:
 
     def _classes(self, path: Path) -> None:
         classes.measure(self.figures, path / "classes", quick=self._plan.rounds == 1)
+
+    def _class_calls(self, path: Path) -> None:
+        classes.measure_calls(self.figures, path / "class_calls", quick=self._plan.rounds == 1)
 
     def _store(self, path: Path) -> None:
         seconds = 4 * self._plan.turn_seconds

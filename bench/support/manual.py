@@ -18,7 +18,7 @@ from bench.support.figures import Summary
 from bench.support.report import Report
 
 STAGES = (
-    *("classes", "store", "remote", "web", "celery", "pysyncobj", "submit"),
+    *("classes", "class_calls", "store", "remote", "web", "celery", "pysyncobj", "submit"),
     *("overload", "service", "watches", "history", "snapshot", "pauses", "disk_crash"),
 )
 WEB_ROWS = (
@@ -63,8 +63,12 @@ _SYSTEMS = {
 }
 _CLASS_ROWS = {
     "write": "one write",
-    "one_key": "64 callers write one key",
-    "many_keys": "64 callers write 64 keys",
+    "read": "one read",
+    "one_key": "64 tasks write one key",
+    "many_keys": "64 tasks write 64 keys",
+    "reads": "64 tasks read",
+    "threads": "32 threads write",
+    "processes": "8 blocking processes write",
     "effect": "from a call to its effect",
     "effects": "calls with an effect",
     "pause": "pause after the leader is killed †",
@@ -72,6 +76,20 @@ _CLASS_ROWS = {
 
 TABLES = (
     _grid("A class beside PostgreSQL, Restate and DBOS", "classes.{}.{}", _SYSTEMS, _CLASS_ROWS),
+    _grid(
+        "A class's client in other cases",
+        "class_calls.{}.{}",
+        {
+            "client": "a `Client`",
+            "postgres": "PostgreSQL",
+            "baseline": "0.16.0",
+            "atomic": "an atomic class",
+            "tls": "with TLS",
+            "large": "10 KB",
+            "large_baseline": "10 KB, 0.16.0",
+        },
+        _CLASS_ROWS,
+    ),
     *(
         _grid(
             f"Remote clients beside Valkey and etcd, {title}",

@@ -20,6 +20,8 @@ from tests.harness.commands import process_output
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
 
+BLOCKING_ROWS = {"threads", "processes"}
+
 
 class InMemory(System):
     """A correct system, which is also its own bank."""
@@ -104,7 +106,7 @@ class TestVerification:
         return lambda system: asyncio.run(turn.Turn(system, system, seconds=0.005).run())
 
     def test_correct_system_gets_a_figure_for_each_row(self, run):
-        assert run(InMemory()).keys() == scenarios.UNITS.keys()
+        assert run(InMemory()).keys() == scenarios.UNITS.keys() - BLOCKING_ROWS
 
     @pytest.mark.parametrize(
         ("kind", "message"),
@@ -153,7 +155,7 @@ class TestIsolation:
 
 
 def test_table_omits_a_failed_system_and_a_missing_one_is_named(tmp_path, monkeypatch, capsys):
-    def take_turn(name, directory, seconds):
+    def take_turn(name, directory, seconds, calls_only):
         if name == "embedded":
             raise BenchError("embedded: a wrong balance")
         return dict.fromkeys(scenarios.UNITS, figures.round)
@@ -177,4 +179,13 @@ def test_installed_system_keeps_its_balances_through_a_kill(tmp_path, name):
     if reason := scenarios.obstacle(scenarios.VARIANTS[name]):
         pytest.skip(reason)  # only `make bench` installs the other systems
     values = scenarios.take_turn(name, tmp_path / name, seconds=0.1)
-    assert all(values[row] > 0 for row in scenarios.UNITS)
+    lacking = set() if name in ("client", "postgres") else BLOCKING_ROWS
+    assert {row for row, value in values.items() if value > 0} == scenarios.UNITS.keys() - lacking
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["atomic", "tls", "large_baseline"])
+def test_other_case_of_a_client_keeps_its_balances(tmp_path, name):
+    values = scenarios.take_turn(name, tmp_path / name, seconds=0.1, calls_only=True)
+    assert values.keys() == {"write", "read", "many_keys", "reads", *BLOCKING_ROWS}
+    assert all(values.values())

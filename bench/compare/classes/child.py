@@ -24,7 +24,7 @@ async def measure(command: Command) -> dict[str, float]:
         records = await bank.start(host)
         system = kind(host)
         await system.start()
-        return await Turn(system, records, command.seconds).run()
+        return await Turn(system, records, command.seconds).run(calls_only=command.do == "calls")
 
 
 if __name__ == "__main__":

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from bench.compare.classes import ours_service
 from bench.compare.classes.ours_service import Accounts
-from bench.compare.classes.system import SERVERS, Host, System
+from bench.compare.classes.system import SERVERS, ClientTarget, Host, System
+from bench.compare.remote.backends import tls_files
+from bench.compare.remote.deployments import make_certificates
 from bench.support.processes import BenchError
-from clusterconsensus import Participant
+from clusterconsensus import Participant, Tls
 from clusterconsensus.client import Client
 from tests.harness.ports import free_ports
 
@@ -16,6 +18,10 @@ CLUSTER = "accounts"
 class Remote(System):
     """A ``Client`` of three ``serve`` processes."""
 
+    state = f"{ours_service.__name__}:Accounts"
+    has_tls = False
+    name_width = 0
+    """The length to which the name of an account is padded."""
     _caller: Client | Participant[Accounts]
 
     def __init__(self, host: Host) -> None:
@@ -24,7 +30,16 @@ class Remote(System):
         self._listeners = {name: f"127.0.0.1:{free_ports(1)[0]}" for name in SERVERS}
         self._pids: dict[str, int] = {}
 
+    def _tls_files(self, owner: str = "client-app") -> dict[str, str]:
+        return tls_files(self.host.directory / "certificates", owner) if self.has_tls else {}
+
+    def blocking_target(self) -> ClientTarget | None:
+        addresses = [*reversed(self._listeners.values())]
+        return ClientTarget(addresses, CLUSTER, self._tls_files(), self.name_width)
+
     async def start(self) -> None:
+        if self.has_tls:
+            make_certificates(self.host.directory / "certificates")
         for name in SERVERS[:-1]:
             self._serve(name)
         self._caller = await self._start_last_member(SERVERS[-1])
@@ -43,7 +58,8 @@ class Remote(System):
         return await self._client(*reversed(self._listeners.values()))
 
     async def _client(self, *addresses: str) -> Client:
-        return await self.host.stack.enter_async_context(Client(addresses, CLUSTER))
+        tls = Tls(**self._tls_files()) if self.has_tls else None
+        return await self.host.stack.enter_async_context(Client(addresses, CLUSTER, tls=tls))
 
     def _serve(self, name: str) -> None:
         self._pids[name] = self.host.spawn_module(
@@ -55,18 +71,20 @@ class Remote(System):
             f"--members={','.join(map('='.join, self._members.items()))}",
             f"--directory={self.host.directory / name}",
             f"--client={self._listeners[name]}",
-            f"--state={ours_service.__name__}:Accounts",
+            f"--state={self.state}",
             f"--outbox-handlers={ours_service.__name__}:handlers",
+            *(f"--{kind}={path}" for kind, path in self._tls_files(f"member-{name}").items()),
         )
 
     async def deposit(self, account: str, cents: int, key: str | None) -> None:
-        await self._caller.call(Accounts.deposit, account, cents)  # its session makes retries safe
+        # The key is not needed: the caller's session makes retries safe.
+        await self._caller.call(Accounts.deposit, account.ljust(self.name_width), cents)
 
     async def payout(self, account: str, cents: int, key: str) -> None:
-        await self._caller.call(Accounts.payout, account, cents, key)
+        await self._caller.call(Accounts.payout, account.ljust(self.name_width), cents, key)
 
     async def read(self, account: str) -> tuple[int, int]:
-        return await self._caller.read(Accounts.statement, account)
+        return await self._caller.read(Accounts.statement, account.ljust(self.name_width))
 
     async def leader_pids(self) -> list[int]:
         master = (await self._admin.status())["master"]["id"]
@@ -75,8 +93,29 @@ class Remote(System):
         return [self._pids[master]]
 
 
+class Atomic(Remote):
+    """The same with an atomic class."""
+
+    state = f"{__package__}.ours_atomic_service:AtomicAccounts"
+
+
+class Encrypted(Remote):
+    """The same with mutual TLS, also between the members."""
+
+    has_tls = True
+
+
+class Large(Remote):
+    """The same with an argument of 10 KB in each call."""
+
+    name_width = 10_000
+
+
 class Embedded(Remote):
     """A member in the caller's process, and two ``serve`` processes."""
+
+    def blocking_target(self) -> None:
+        return None
 
     async def _start_last_member(self, name: str) -> Participant[Accounts]:
         member = Participant(

@@ -1,4 +1,4 @@
-"""The service as tables, called with asyncpg. Each call is one prepared statement.
+"""The service as tables, called with asyncpg or psycopg. Each call is one prepared statement.
 
 The outbox table's worker is a task of the caller, which wakes it. ``NOTIFY`` would be slower,
 because the transactions that use it commit one at a time.
@@ -67,6 +67,9 @@ class Postgres(OnPostgres):
         self.host.stack.callback(connection.terminate)
         self._has_payouts = asyncio.Event()
         self.host.stack.callback(asyncio.create_task(self._work(connection)).cancel)
+
+    def blocking_target(self) -> str:
+        return self.url(SERVERS[0])
 
     async def _work(self, connection: asyncpg.Connection) -> None:
         while await self._has_payouts.wait():

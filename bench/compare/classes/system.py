@@ -11,6 +11,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TypeVar
 
+import msgspec
+
 from bench.support.processes import BenchError, environment
 from tests.harness.processes import ENDING_WITH_PARENT, ROOT, Process
 
@@ -20,7 +22,21 @@ SERVERS = ("a", "b", "c")
 """The first one leads at the start. The caller uses the last one, if it has a choice."""
 CALLERS = 64
 ACCOUNTS = [f"account-{number}" for number in range(CALLERS)]
+DEPOSIT_CENTS = 11
 START_SECONDS = 90.0
+
+
+class ClientTarget(msgspec.Struct):
+    """The arguments of a class's client, and the length to which it pads the accounts' names."""
+
+    addresses: list[str]
+    cluster: str
+    tls_files: dict[str, str]
+    name_width: int
+
+
+Target = ClientTarget | str
+"""What another process needs to call a system. A string is the URL of PostgreSQL."""
 
 
 class Host:
@@ -96,6 +112,10 @@ class System(ABC):
     @abstractmethod
     async def leader_pids(self) -> list[int]:
         """Return the processes of the server that leads."""
+
+    def blocking_target(self) -> Target | None:
+        """Return how blocking callers reach the system; None if it is measured without them."""
+        return None
 
     async def fail_over(self) -> None:  # noqa: B027
         """Appoint a new leader, if the system does not do that itself."""

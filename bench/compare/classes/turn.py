@@ -10,14 +10,27 @@ import statistics
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import ExitStack
+
+import msgspec
 
 from bench.compare.classes.bank import Records
-from bench.compare.classes.system import ACCOUNTS, CALLERS, System
-from bench.support.processes import BenchError
+from bench.compare.classes.system import (
+    ACCOUNTS,
+    CALLERS,
+    DEPOSIT_CENTS,
+    START_SECONDS,
+    System,
+    Target,
+)
+from bench.support.processes import BenchError, Child, Command
 from bench.support.workload import Load, closed_loop
 from tests.harness.processes import send
 
-DEPOSIT_CENTS = 11
+THREADS = 32
+PROCESSES = 8
+WARM_UP_SECONDS = 0.4
+"""The time in which blocking callers open their connections."""
 PAYOUT_CENTS = 7
 PAYOUTS_PER_SECOND = 10
 """The rate of the single payouts. At a much higher one, they would not find the system idle."""
@@ -38,20 +51,65 @@ class Turn:
         self._paid: Counter[str] = Counter()
         self._keys = (f"key-{number}" for number in itertools.count())
 
-    async def run(self) -> dict[str, float]:
-        """Return the figure of each row. Raise ``BenchError`` if a call or a balance is wrong."""
+    async def run(self, *, calls_only: bool = False) -> dict[str, float]:
+        """Return the figure of each row. Raise ``BenchError`` if a call or a balance is wrong.
+
+        With ``calls_only``, leave out the rows for one key, for effects and for the failover.
+        """
         await self._deposits(ACCOUNTS, CALLERS)  # a warm-up, which also opens the connections
-        await self._payouts(CALLERS)
         figures = {
             "write": (await self._deposits(ACCOUNTS, 1)).median_ms,
-            "effect": await self._time_to_effect_ms(),
-            "one_key": (await self._deposits(ACCOUNTS[:1], CALLERS)).per_second,
+            "read": (await self._reads(1)).median_ms,
             "many_keys": (await self._deposits(ACCOUNTS, CALLERS)).per_second,
-            "effects": await self._effects_per_second(),
-            "pause": await self._pause_ms(),
+            "reads": (await self._reads(CALLERS)).per_second,
         }
+        if (target := self._system.blocking_target()) is not None:
+            figures["threads"] = await self._blocking_deposits(target, 1, THREADS)
+            figures["processes"] = await self._blocking_deposits(target, PROCESSES, 1)
+        if not calls_only:
+            figures["one_key"] = (await self._deposits(ACCOUNTS[:1], CALLERS)).per_second
+            await self._payouts(CALLERS)  # another warm-up
+            figures["effect"] = await self._time_to_effect_ms()
+            figures["effects"] = await self._effects_per_second()
+            figures["pause"] = await self._pause_ms()
         await self._verify()
         return figures
+
+    async def _reads(self, callers: int) -> Load:
+        load = await closed_loop(
+            lambda number: self._system.read(ACCOUNTS[number % CALLERS]),
+            outstanding=callers,
+            seconds=self._seconds,
+        )
+        return _checked(load)
+
+    async def _blocking_deposits(self, target: Target, processes: int, threads: int) -> float:
+        """Return the deposits per second of new processes, each with this many threads."""
+
+        def run(seconds: float) -> float:
+            began = time.monotonic()
+            for child in children:
+                child.send(Command("deposit", at=began + seconds))
+            counts = Counter[str]()
+            for child in children:
+                counts.update(child.receive(dict[str, int], START_SECONDS))
+            self._balances.update({name: count * DEPOSIT_CENTS for name, count in counts.items()})
+            return counts.total() / (time.monotonic() - began)
+
+        with ExitStack() as stack:
+            children = []
+            for number in range(processes):
+                arguments = [
+                    msgspec.json.encode(target).decode(),
+                    str(threads),
+                    str(number * threads),
+                ]
+                log = self._system.host.directory / f"blocking-{number}.log"
+                child = Child("a blocking caller", "compare.classes.blocking", arguments, log)
+                children.append(stack.enter_context(child))
+            await asyncio.to_thread(run, 0.0)  # returns when all have started
+            await asyncio.to_thread(run, WARM_UP_SECONDS)
+            return await asyncio.to_thread(run, self._seconds)
 
     async def _deposit(self, account: str, key: str | None = None) -> None:
         await self._system.deposit(account, DEPOSIT_CENTS, key)
