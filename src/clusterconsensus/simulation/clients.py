@@ -28,6 +28,7 @@ from clusterconsensus.errors import (
 from clusterconsensus.participant import Participant
 from clusterconsensus.simulation.checkers.history import History, Operation
 from clusterconsensus.simulation.checkers.instrumented_state import InstrumentedState
+from clusterconsensus.simulation.class_lines import LineClient
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.external_clients import ExternalClient, operation_asked
 from clusterconsensus.simulation.faults.plan import Plan
@@ -41,6 +42,8 @@ CLOCK_NOISE_SECONDS = 1e-6
 """Tolerance for rounding errors in differences of times."""
 OUTSIDE_BURST = 5
 """The maximum number of concurrent calls of an external client."""
+HAS_LINES = 0.5
+"""The probability that an external program calls as the client of a class does, on lines."""
 
 SWITCHES_MEMBER = 0.3
 """The probability of picking a new member for the next call."""
@@ -125,18 +128,20 @@ class Clients:
     async def _live_outside(self, name: str, rng: Random) -> None:
         """Run an external program, which occasionally restarts with a new client."""
         plan, generation = self.plan, 1
-        client = ExternalClient(self.cluster, name, rng)
+        has_lines = self.cluster.world.chance(f"lines of {name}").random() < HAS_LINES
+        kind = LineClient if has_lines else ExternalClient
+        client = kind(self.cluster, name, rng)
         await asyncio.sleep(rng.random() * plan.pause_seconds)
         while not self._stopped:
             count = 1 if rng.random() < 0.7 else min(plan.burst, OUTSIDE_BURST)
             shown = f"{name}.{generation}" if generation > 1 else name
             calls = [self.call_outside(shown, client, rng, index) for index in range(count)]
             await asyncio.gather(*calls)
-            if rng.random() < 0.1:
+            if rng.random() < (0.02 if has_lines else 0.1):  # a line opens only after several calls
                 generation += 1
                 if rng.random() < 0.5:
                     await client.aclose()
-                client = ExternalClient(self.cluster, name, rng)
+                client = kind(self.cluster, name, rng)
             await asyncio.sleep(rng.random() * 2 * plan.pause_seconds)
         if self.outlive:
             self.left.append(client)
@@ -148,7 +153,7 @@ class Clients:
     ) -> Operation:
         """Make one call through an external client, and record the outcome."""
         call = self.workload.next(rng)
-        timeout_seconds = self.plan.patience_seconds * (0.2 + 1.6 * rng.random())
+        timeout_seconds = client.choose_timeout(self.plan.patience_seconds, rng.random())
         retries = rng.random() < RETRIES
         lease = rng.random() < 0.5 and self.cluster.uses_leases
         shown = name if index == 0 else f"{name}/{index}"

@@ -52,6 +52,12 @@ class Line:
         """The open responses."""
         self._rng = rng
 
+    def handler_of(
+        self, machine: Machine, participant: Participant[Any]
+    ) -> ParticipantClientHandler:
+        """Return the handler that serves a request at a machine."""
+        return ParticipantClientHandler(participant)
+
     def is_lost(self) -> bool:
         """Decide whether the network loses a request or a chunk of a response."""
         is_lost = self._rng.random() < self.simulated.network.loss
@@ -122,7 +128,7 @@ class _Response:
                     witness.call(operation)
                 if cluster.on_relay is not None:
                     cluster.on_relay(machine)
-            handler = ParticipantClientHandler(participant)
+            handler = self._line.handler_of(machine, participant)
             try:
                 reply = await respond(handler, endpoint, headers, body, Caller())
             except ConsensusError as error:
@@ -170,9 +176,11 @@ class ExternalClient(Client):
         chance: Decides what happens between the client and the members.
     """
 
+    _link_type = Line
+
     def __init__(self, simulated: Cluster, name: str, chance: Random) -> None:
         self._rng = chance
-        self.line = Line(simulated, chance)
+        self.line = self._link_type(simulated, chance)
         # Most clients list the members in the same order, as if from one configuration file.
         order = simulated.world.chance("addresses") if chance.random() < 0.7 else chance
         ids = list(simulated.machines)
@@ -181,6 +189,10 @@ class ExternalClient(Client):
         self.failover, self.session = self._channel.failover, self._channel.session
         self.unknown: tuple[Operation, OutcomeUnknownError] | None = None
         """The last change with an unknown outcome."""
+
+    def choose_timeout(self, seconds: float, share: float) -> float:
+        """Return a timeout that is ``seconds`` on average, given a random ``share`` below 1."""
+        return seconds * (0.2 + 1.6 * share)
 
     async def ask_again(self, error: OutcomeUnknownError, seconds: float) -> Any:
         """Retry a change; returns or raises what ``State.apply`` did."""

@@ -24,6 +24,7 @@ REQUIRED: tuple[str, ...] = (
     "adoption",
     "adoption of a configuration",
     "call from outside ok",
+    "change on a class's line",
     "damage refused",
     "entries read back from the journal",
     "handed over",

@@ -1,4 +1,4 @@
-"""Lines between a store's client and its members, on the simulated network."""
+"""Lines between a client and its members, on the simulated network."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from clusterconsensus.client.connector import ConnectError
 from clusterconsensus.client.upgrade import UPGRADE_SECONDS, Upgraded
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.participant import Participant
-from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
 from clusterconsensus.simulation.external_clients import RETRANSMIT_SECONDS, Line
 from clusterconsensus.transport.client_protocol import respond
 from clusterconsensus.transport.responder import Caller
@@ -86,7 +85,7 @@ class _SimulatedUpgrade(Upgraded):
 
 
 class UpgradingLink(Line):
-    """An ``Upgrader`` whose lines lead to the real ``LineServer`` of a machine."""
+    """An ``Upgrader`` whose lines lead to the real ``FrameServer`` of a machine."""
 
     async def upgrade(self, address: str, endpoint: str, headers: Mapping[str, str]) -> Upgraded:
         """Request a line, and wait for the member's response; raises ``ConnectError``."""
@@ -100,7 +99,7 @@ class UpgradingLink(Line):
         request = {name.lower(): value for name, value in headers.items()}
 
         async def serve(participant: Participant[Any]) -> None:
-            handler, lost = ParticipantClientHandler(participant), asyncio.Event()
+            handler, lost = self.handler_of(machine, participant), asyncio.Event()
             try:
                 reply = await respond(
                     handler, endpoint, request | {"connection": "upgrade"}, b"", Caller()
