@@ -41,9 +41,9 @@ def _on_postgres(url: str, stack: ExitStack) -> Deposit:
     return lambda name: cursor.execute(DEPOSIT, (DEPOSIT_CENTS, name)).fetchone()
 
 
-def _count_deposits(deposit: Deposit, account: str, until: float) -> int:
+def _count_deposits(deposit: Deposit, account: str, command: Command) -> int:
     count = 0
-    while time.monotonic() < until:
+    while count < command.count or time.monotonic() < command.at:
         deposit(account)
         count += 1
     return count
@@ -61,8 +61,8 @@ def main() -> None:
             deposits = [_on_postgres(target, stack) for _ in accounts]
 
         def run(command: Command) -> dict[str, int]:
-            """Deposit until the time ``at``, and return the count for each account."""
-            counts = pool.map(_count_deposits, deposits, accounts, [command.at] * threads)
+            """Deposit ``count`` times and until the time ``at``. Return each account's count."""
+            counts = pool.map(_count_deposits, deposits, accounts, [command] * threads)
             return dict(zip(accounts, counts, strict=True))
 
         serve_blocking(run)

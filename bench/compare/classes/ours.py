@@ -58,7 +58,8 @@ class Remote(System):
         return await self._client(*reversed(self._listeners.values()))
 
     async def _client(self, *addresses: str) -> Client:
-        tls = Tls(**self._tls_files()) if self.has_tls else None
+        # Only this certificate has the permission to move the master.
+        tls = Tls(**self._tls_files("client-browser")) if self.has_tls else None
         return await self.host.stack.enter_async_context(Client(addresses, CLUSTER, tls=tls))
 
     def _serve(self, name: str) -> None:

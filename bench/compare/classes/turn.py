@@ -29,8 +29,8 @@ from tests.harness.processes import send
 
 THREADS = 32
 PROCESSES = 8
-WARM_UP_SECONDS = 0.4
-"""The time in which blocking callers open their connections."""
+WARM_UP_CALLS = 30
+"""The deposits of each blocking thread in which it opens its connections."""
 PAYOUT_CENTS = 7
 PAYOUTS_PER_SECOND = 10
 """The rate of the single payouts. At a much higher one, they would not find the system idle."""
@@ -86,10 +86,10 @@ class Turn:
     async def _blocking_deposits(self, target: Target, processes: int, threads: int) -> float:
         """Return the deposits per second of new processes, each with this many threads."""
 
-        def run(seconds: float) -> float:
+        def run(seconds: float, least_count: int = 0) -> float:
             began = time.monotonic()
             for child in children:
-                child.send(Command("deposit", at=began + seconds))
+                child.send(Command("deposit", count=least_count, at=began + seconds))
             counts = Counter[str]()
             for child in children:
                 counts.update(child.receive(dict[str, int], START_SECONDS))
@@ -107,8 +107,7 @@ class Turn:
                 log = self._system.host.directory / f"blocking-{number}.log"
                 child = Child("a blocking caller", "compare.classes.blocking", arguments, log)
                 children.append(stack.enter_context(child))
-            await asyncio.to_thread(run, 0.0)  # returns when all have started
-            await asyncio.to_thread(run, WARM_UP_SECONDS)
+            await asyncio.to_thread(run, 0.0, WARM_UP_CALLS)
             return await asyncio.to_thread(run, self._seconds)
 
     async def _deposit(self, account: str, key: str | None = None) -> None:

@@ -86,7 +86,8 @@ class LineClient(ExternalClient):
             raise result
         return result
 
-    async def read(self, question: Any = None, *arguments: Any, **named: Any) -> Any:
+    async def read(self, *arguments: Any, **named: Any) -> Any:
+        [question] = arguments
         deadline = self._lines.deadline(named.pop("timeout", None))
         call = calls.Read(question=_pack(0, question), packed=True, **named)
         with self._channel.restore_notice:
