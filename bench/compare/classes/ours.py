@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 from bench.compare.classes import ours_service
 from bench.compare.classes.ours_service import Accounts
 from bench.compare.classes.system import SERVERS, ClientTarget, Host, System
@@ -10,6 +12,7 @@ from bench.compare.remote.deployments import make_certificates
 from bench.support.processes import BenchError
 from clusterconsensus import Participant, Tls
 from clusterconsensus.client import Client
+from tests.harness.commands import run_process
 from tests.harness.ports import free_ports
 
 CLUSTER = "accounts"
@@ -30,7 +33,7 @@ class Remote(System):
         self._listeners = {name: f"127.0.0.1:{free_ports(1)[0]}" for name in SERVERS}
         self._pids: dict[str, int] = {}
 
-    def _tls_files(self, owner: str = "client-app") -> dict[str, str]:
+    def _tls_files(self, owner: str = "client-bench") -> dict[str, str]:
         return tls_files(self.host.directory / "certificates", owner) if self.has_tls else {}
 
     def blocking_target(self) -> ClientTarget | None:
@@ -39,7 +42,11 @@ class Remote(System):
 
     async def start(self) -> None:
         if self.has_tls:
-            make_certificates(self.host.directory / "certificates")
+            make_certificates(folder := self.host.directory / "certificates")
+            command = [sys.executable, "-m", "clusterconsensus", "certs", "client", folder, "bench"]
+            run_process(
+                [*command, "--read", "--submit", "--admin"], capture_output=True, check=True
+            )
         for name in SERVERS[:-1]:
             self._serve(name)
         self._caller = await self._start_last_member(SERVERS[-1])
@@ -58,8 +65,7 @@ class Remote(System):
         return await self._client(*reversed(self._listeners.values()))
 
     async def _client(self, *addresses: str) -> Client:
-        # Only this certificate has the permission to move the master.
-        tls = Tls(**self._tls_files("client-browser")) if self.has_tls else None
+        tls = Tls(**self._tls_files()) if self.has_tls else None
         return await self.host.stack.enter_async_context(Client(addresses, CLUSTER, tls=tls))
 
     def _serve(self, name: str) -> None:

@@ -86,7 +86,7 @@ class LineClient(ExternalClient):
             raise result
         return result
 
-    async def read(self, *arguments: Any, **named: Any) -> Any:
+    async def read(self, *arguments: Any, **named: Any) -> Any:  # type: ignore[override]
         [question] = arguments
         deadline = self._lines.deadline(named.pop("timeout", None))
         call = calls.Read(question=_pack(0, question), packed=True, **named)

@@ -42,7 +42,7 @@ CLOCK_NOISE_SECONDS = 1e-6
 """Tolerance for rounding errors in differences of times."""
 OUTSIDE_BURST = 5
 """The maximum number of concurrent calls of an external client."""
-HAS_LINES = 0.5
+HAS_LINES = 0.25
 """The probability that an external program calls as the client of a class does, on lines."""
 
 SWITCHES_MEMBER = 0.3
