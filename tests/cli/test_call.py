@@ -186,6 +186,7 @@ def test_failures_name_their_cause(served):
                 (["call", "place"], "missing a required argument"),
                 (["call", "put_back", '{"x": {"item": "a"}}'], "Expected `int`"),
                 (["call", "fail"], "raised KeyError: 'apple'"),
+                (["call", "fail"], "an atomic class has undone the call"),
                 (["call", "sell"], "no method 'sell'"),
                 (["call", "_private"], "no method"),
                 (["read", "count"], "is not a query"),
