@@ -416,6 +416,15 @@ MISTAKES = [
         header="def run(self, count: int)",
     ),
     row(
+        "misspelt key",
+        refused("Order has no field 'Key'", "write 'key'"),
+        ADD_ORDER,
+        calls({"Key": "pear"}),
+        header=TAKES_ORDER,
+        attributes=ORDERS,
+        top=order("str", "str"),
+    ),
+    row(
         "timeout as an argument",
         Works([]),
         act=calls(timeout=PATIENCE),
