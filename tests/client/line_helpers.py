@@ -85,6 +85,10 @@ class Shop(Machine):
         return bytes(size)
 
     @query
+    def padded(self, patch: Patch, size: int) -> bytes:
+        return bytes(size)
+
+    @query
     def study(self, error: str) -> int:
         query_runs.append(error)
         raise {"refusal": SoldOut, "bug": KeyError}[error](error)

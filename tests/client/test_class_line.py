@@ -345,3 +345,14 @@ async def test_blocking_calls_accept_an_endless_timeout(shops):
     await shops.wait_for_line(lambda: asyncio.to_thread(client.call, Shop.describe, 0))
     assert await asyncio.to_thread(client.read, Shop.sum) == 0
     assert not shops.http
+
+
+@with_shops
+async def test_calls_with_unset_fields_work_beside_methods_with_large_results(shops):
+    await shops.start()
+    client = await shops.client()
+    large = class_lines.LARGE_BYTES + 1
+    for _ in range(2):
+        assert await client.read(Shop.padded, Patch(), large) == bytes(large)
+        assert await client.call(Shop.patch, Patch(price=0)) == ["price"]
+    assert shops.http == ["read"]
