@@ -89,6 +89,11 @@ class Shop(Machine):
         return bytes(size)
 
     @query
+    def ponder(self, seconds: float) -> None:
+        query_runs.append(seconds)
+        time.sleep(seconds)
+
+    @query
     def study(self, error: str) -> int:
         query_runs.append(error)
         raise {"refusal": SoldOut, "bug": KeyError}[error](error)

@@ -356,3 +356,19 @@ async def test_calls_with_unset_fields_work_beside_methods_with_large_results(sh
         assert await client.read(Shop.padded, Patch(), large) == bytes(large)
         assert await client.call(Shop.patch, Patch(price=0)) == ["price"]
     assert shops.http == ["read"]
+
+
+@with_shops
+async def test_result_of_a_query_does_not_wait_for_later_slow_queries(shops):
+    await shops.start()
+    client = await shops.client()
+    runs_before_writes = []
+    send = ClassLineServer._send_frames
+    shops.monkeypatch.setattr(
+        ClassLineServer,
+        "_send_frames",
+        lambda *given: (runs_before_writes.append(len(query_runs)), send(*given)),
+    )
+    query_runs.clear()
+    await asyncio.gather(*(client.read(Shop.ponder, 0.02) for _ in range(5)))
+    assert runs_before_writes == [1, 2, 3, 4, 5]
