@@ -5,6 +5,7 @@ import contextlib
 import functools
 import inspect
 import time
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from uuid import UUID, uuid4
 
@@ -21,6 +22,7 @@ from tests.store.shared.lines import record_http
 from tests.support.patience import PATIENCE, eventually, until
 
 query_runs = []
+trace_id = ContextVar("trace_id", default="")
 
 
 class SoldOut(Refusal):
@@ -35,6 +37,17 @@ class Seat:
 @dataclass
 class Order:
     id: UUID = field(default_factory=uuid4)
+
+
+def begin_trace():
+    if not trace_id.get():
+        trace_id.set(uuid4().hex)
+    return trace_id.get()
+
+
+@dataclass
+class Traced:
+    id: str = field(default_factory=begin_trace)
 
 
 class Patch(BaseModel):
@@ -71,6 +84,13 @@ class Shop(Machine):
 
     def patch(self, patch: Patch) -> list[str]:
         return sorted(patch.model_fields_set)
+
+    def trace(self, traced: Traced) -> str:
+        return traced.id
+
+    @query
+    def current_trace(self) -> str:
+        return trace_id.get()
 
     @query
     def sum(self) -> int:

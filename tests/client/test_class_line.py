@@ -372,3 +372,15 @@ async def test_result_of_a_query_does_not_wait_for_later_slow_queries(shops):
     query_runs.clear()
     await asyncio.gather(*(client.read(Shop.ponder, 0.02) for _ in range(5)))
     assert runs_before_writes == [1, 2, 3, 4, 5]
+
+
+@with_shops
+async def test_context_variable_that_a_default_sets_reaches_no_other_request(shops):
+    def trace(self, traced: dict) -> str:
+        """The method as a client knows it whose record has no such field yet."""
+
+    await shops.start()
+    client = await shops.client()
+    assert await client.call(trace, {}) != await client.call(trace, {})
+    assert await client.read(Shop.current_trace) == ""
+    assert not shops.http
