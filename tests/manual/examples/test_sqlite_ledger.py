@@ -303,7 +303,7 @@ def test_request_that_has_timed_out_returns_its_result_or_raises_its_refusal(tmp
     with Ports() as ports:
         address = ports.take()
         monkeypatch.setattr(example, "ADDRESSES", [address])
-        monkeypatch.setattr(example, "Client", Impatient)
+        monkeypatch.setattr(sync, "Client", Impatient)
         options = {"state": Held(), "directory": tmp_path, "transport": HttpTransport(address)}
         options["loop_thread"] = sync.LoopThread()  # its apply must not block the client
         with sync.Participant(cluster="ledger", member="a", members={"a": address}, **options):
