@@ -220,7 +220,16 @@ def test_class_survives_a_kill_on_three_hosts_and_continues_as_a_service(site):
 
     script = site.take("serve").replace("clusterconsensus", "exec clusterconsensus")
     with contextlib.ExitStack() as stack:
-        for host in "abc":
-            stack.enter_context(site.shell(host, script))
+        a, _, _ = (stack.enter_context(site.shell(host, script)) for host in "abc")
         until(lambda: all((site.root / host / "var/lib/till" / SOCKET).exists() for host in "abc"))
+        site.run("worker-certificate", shows_output=False)
+        site.write("a", "etc/shop/worker.env", site.take("worker-variables"))
+        worker, profile, site.profile = site.blocks["worker"], site.profile, ""
+        site.run("worker")
+        site.profile = profile
         site.run("operate")
+
+        a.end()
+        site.profile = ""
+        site.blocks |= {"worker": worker, "worker-output": "sold 9"}
+        site.run("worker")
