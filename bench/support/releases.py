@@ -7,9 +7,9 @@ from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
 
 
-def source_of(commit: str, directory: Path, *other_paths: str) -> Path:
-    """Unpack the source of a commit in a directory, with any other paths, and return its path."""
-    command = ["git", "archive", commit, "src", *other_paths]
+def source_of(commit: str, directory: Path) -> Path:
+    """Unpack the source of a commit in a directory, and return its path."""
+    command = ["git", "archive", commit, "src"]
     archive = run_process(command, cwd=ROOT, capture_output=True)
     if archive.returncode:
         raise BenchError(f"this clone lacks {commit}: run 'git fetch --unshallow'")

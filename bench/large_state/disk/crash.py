@@ -1,11 +1,12 @@
-"""Kills a member with a large ledger, and measures it beside the ledger of release 0.13.0.
+"""Kills a member with a large ledger, and compares its resume with a rebuild.
 
-Each release runs as the only member of its cluster. It has one snapshot and a short log, which is
-the best case for a rebuild. All times are wall times, and a start includes that of the interpreter.
+It is the only member of its cluster. It has one snapshot and a short log, which is the best case
+for a rebuild. All times are wall times, and a start includes that of the interpreter.
 """
 
 from __future__ import annotations
 
+import statistics
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -19,17 +20,12 @@ from bench.large_state.disk.run import (
 )
 from bench.support.figures import Figures
 from bench.support.processes import BenchError, Child, Command
-from bench.support.releases import source_of
 from bench.support.slow_disk import slow_disk
 from tests.harness.ports import free_ports
-from tests.harness.processes import ROOT
-
-BASELINE = "0.13.0"
-BASELINE_COMMIT = "bf797661"
-CURRENT = "current"
 
 MAX_START_RATIO = 0.1
-"""The target for a start after a kill. It applies only to the full size."""
+"""The target for the median start after a kill, beside a rebuild. It needs the full size."""
+STARTS = 5
 SYNC_DELAY_MS = 10
 SESSIONS = 9_000
 LOADS = {"writes": ("write", 64), "one writer": ("write", 1), "reads and writes": ("alternate", 1)}
@@ -37,21 +33,18 @@ LOADS = {"writes": ("write", 64), "one writer": ("write", 1), "reads and writes"
 
 
 class Member:
-    """The member of one release, whose ``src`` and ``examples`` are in ``checkout``."""
+    """The member, which gets a new process at each start."""
 
-    def __init__(self, stack: ExitStack, release: str, checkout: Path, directory: Path) -> None:
-        self.release = release
+    def __init__(self, stack: ExitStack, directory: Path) -> None:
         self._stack = stack
-        self._checkout = checkout
-        self._directory = directory / release
-        self._log = directory / f"{release}.log"
+        self._directory = directory / "member"
+        self._log = directory / "member.log"
         self._address = f"127.0.0.1:{free_ports(1)[0]}"
         self.child = self._spawn()
 
     def _spawn(self) -> Child:
-        arguments = [str(self._checkout / "examples"), str(self._directory), self._address]
-        module = "large_state.disk.crash_child"
-        child = Child(self.release, module, arguments, self._log, self._checkout / "src")
+        arguments = [str(self._directory), self._address]
+        child = Child("member", "large_state.disk.crash_child", arguments, self._log)
         return self._stack.enter_context(child)
 
     def run(self, command: Command) -> float:
@@ -65,74 +58,64 @@ class Member:
         self.child = self._spawn()
         self.run(Command("start"))
 
-    def kill_and_start(self) -> float:
+    def kill_and_start(self, *, rebuild: bool = False) -> float:
         """Kill the member just after some writes, and return the seconds until it serves again."""
         self.child.call(Command("write", seconds=0.4, outstanding=64), list[float])
         cents = self.run(Command("deposit"))
         self.child.end()
+        if rebuild:
+            (self._directory / "bookmark").unlink()
         began = time.monotonic()
         self.child = self._spawn()
         found = self.run(Command("start"))
         seconds = time.monotonic() - began
         if found != cents:
-            raise BenchError(f"{self.release}: {cents:.0f} deposits became {found:.0f}")
+            raise BenchError(f"{cents:.0f} deposits became {found:.0f}")
         return seconds
 
 
-def _add(figures: Figures, name: str, member: Member, value: float, unit: str) -> str:
-    """Record a figure, and after the current release its ratio to the baseline's. Name that."""
-    figures.add(f"disk_crash.{name}.{member.release}", value, unit)
-    ratio = f"ratio.disk_crash.{name}"
-    if member.release == CURRENT:
-        figures.ratio(ratio, [f"disk_crash.{name}.{CURRENT}"], [f"disk_crash.{name}.{BASELINE}"])
-    return ratio
-
-
-def _measure_loads(figures: Figures, members: list[Member], case: str, seconds: float) -> None:
-    for member in members:  # after a clean stop, that runs in the background
-        member.run(Command("finish_verification"))
+def _measure_loads(figures: Figures, member: Member, case: str, seconds: float) -> None:
+    member.run(Command("finish_verification"))  # after a clean stop, that runs in the background
     for load, (do, callers) in LOADS.items():
-        for member in members:
-            command = Command(do, seconds=seconds, outstanding=callers)
-            rate, block_seconds = member.child.call(command, list[float], PATIENCE_SECONDS)
-            _add(figures, f"{case}.{load}.rate", member, rate, "1/s")
-            _add(figures, f"{case}.{load}.longest block", member, 1e3 * block_seconds, "ms")
+        command = Command(do, seconds=seconds, outstanding=callers)
+        rate, block_seconds = member.child.call(command, list[float], PATIENCE_SECONDS)
+        figures.add(f"disk_crash.{case}.{load}.rate", rate, "1/s")
+        figures.add(f"disk_crash.{case}.{load}.longest block", 1e3 * block_seconds, "ms")
+
+
+def _measure_starts(figures: Figures, member: Member, *, quick: bool) -> None:
+    start, rebuild = "disk_crash.start after a kill", "disk_crash.rebuild after a kill"
+    start_seconds = statistics.median(member.kill_and_start() for _ in range(STARTS))
+    figures.add(start, start_seconds, "s")
+    figures.add("disk_crash.memory of that start", member.run(Command("peak_memory")), "MiB")
+    rebuild_seconds = member.kill_and_start(rebuild=True)
+    figures.add(rebuild, rebuild_seconds, "s")
+    figures.ratio(f"ratio.{start}", [start], [rebuild])
+    ratio = start_seconds / rebuild_seconds
+    if ratio > MAX_START_RATIO and not quick:
+        figures.fail(f"ratio.{start}", f"{ratio:.2f} exceeds the target of {MAX_START_RATIO}")
 
 
 def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
     """Measure the ``disk_crash.*`` figures."""
-    checkouts = {BASELINE: directory / "baseline", CURRENT: ROOT}
-    checkouts[BASELINE].mkdir(parents=True)
-    source_of(BASELINE_COMMIT, checkouts[BASELINE], "examples/sqlite_ledger.py")
+    directory.mkdir(parents=True)
     existing = directory / "existing.jsonl"
     write_existing_data(existing, (QUICK_BYTES if quick else FULL_BYTES) // ROW_BYTES)
     seconds = 0.5 if quick else 3.0
     with ExitStack() as stack:
-        members = [Member(stack, *each, directory) for each in checkouts.items()]
-        for member in members:  # both fill their databases at once
-            member.child.send(Command("bootstrap", path=str(existing)))
-        for member in members:
-            member.child.receive(float, PATIENCE_SECONDS)
+        member = Member(stack, directory)
+        member.run(Command("bootstrap", path=str(existing)))
         existing.unlink()
-        for member in members:
-            member.restart()  # syncs the files, whose writeback would disturb the loads
-        _measure_loads(figures, members, "plain", seconds)
+        member.restart()  # syncs the files, whose writeback would disturb the loads
+        _measure_loads(figures, member, "plain", seconds)
+        figures.add("disk_crash.memory under load", member.run(Command("peak_memory")), "MiB")
 
-        for member in members:
-            _add(figures, "memory under load", member, member.run(Command("peak_memory")), "MiB")
-            start_ratio = _add(figures, "start after a kill", member, member.kill_and_start(), "s")
-            _add(figures, "memory of that start", member, member.run(Command("peak_memory")), "MiB")
+        _measure_starts(figures, member, quick=quick)
 
         with slow_disk(SYNC_DELAY_MS):
-            for member in members:
-                member.restart()
-            _measure_loads(figures, members, f"syncs of {SYNC_DELAY_MS} ms", seconds)
-
-        for member in members:
             member.restart()
-            member.run(Command("open_sessions", count=SESSIONS))
-        _measure_loads(figures, members, f"{SESSIONS} sessions", seconds)
+            _measure_loads(figures, member, f"syncs of {SYNC_DELAY_MS} ms", seconds)
 
-    (ratio,) = (each.max for each in figures.summaries() if each.name == start_ratio)
-    if ratio > MAX_START_RATIO and not quick:
-        figures.fail(start_ratio, f"{ratio:.2f} exceeds the target of {MAX_START_RATIO}")
+        member.restart()
+        member.run(Command("open_sessions", count=SESSIONS))
+        _measure_loads(figures, member, f"{SESSIONS} sessions", seconds)

@@ -1,12 +1,8 @@
-"""The member of the stage ``disk_crash``, for this release and for 0.13.0.
-
-Its arguments are ``PARENT EXAMPLES DIRECTORY ADDRESS``.
-"""
+"""The member of the stage ``disk_crash``. Its arguments are ``PARENT DIRECTORY ADDRESS``."""
 
 from __future__ import annotations
 
 import asyncio
-import importlib
 import os
 import sys
 import time
@@ -17,6 +13,7 @@ from bench.large_state.disk.run import PATIENCE_SECONDS
 from bench.support.figures import proc_field
 from bench.support.processes import Command, die_with_parent
 from clusterconsensus import Member, Participant, Settings
+from examples.sqlite_ledger import Ledger
 
 DEPOSIT = ["deposit", "bob", 1, "benchmark"]
 TIMER_SECONDS = 0.001
@@ -28,13 +25,11 @@ SETTINGS = Settings(scrub_bytes_per_second=2**30)
 class Host:
     """A member that the benchmark controls."""
 
-    def __init__(self, examples: str, directory: str, address: str) -> None:
-        sys.path.insert(0, examples)
-        ledger = importlib.import_module("sqlite_ledger").Ledger()
+    def __init__(self, directory: str, address: str) -> None:
         self._member = Participant(
             cluster="ledger",
             member=Member("a", address),
-            state=ledger,
+            state=Ledger(),
             directory=directory,
             settings=SETTINGS,
         )
