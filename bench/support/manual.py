@@ -295,10 +295,11 @@ TABLES = (
     ),
     _grid(
         "A state on disk",
-        "disk_crash.{}.{}",
-        {"0.13.0": "`DiskState`", "current": "`TransactionalState`"},
+        "disk_crash.{}",
+        {"": "`TransactionalState`"},
         {
             "start after a kill": "from a start after a kill until it serves",
+            "rebuild after a kill": "the same with a rebuild",
             "memory under load": "memory under load",
             "plain.writes.rate": "concurrent writes",
             "plain.one writer.rate": "one write at a time",
