@@ -4,10 +4,10 @@ import asyncio
 import contextlib
 import functools
 import inspect
+import itertools
 import time
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from uuid import UUID, uuid4
 
 import pytest
 from pydantic import BaseModel
@@ -23,6 +23,7 @@ from tests.support.patience import PATIENCE, eventually, until
 
 query_runs = []
 trace_id = ContextVar("trace_id", default="")
+_order_ids = itertools.count()
 
 
 class SoldOut(Refusal):
@@ -36,7 +37,7 @@ class Seat:
 
 @dataclass
 class Order:
-    id: UUID = field(default_factory=uuid4)
+    id: int = field(init=False, default_factory=lambda: next(_order_ids))
 
 
 def begin_trace():
@@ -79,7 +80,7 @@ class Shop(Machine):
     def seats(self) -> dict[Seat, int]:
         return {Seat(1): 2}
 
-    def order(self, order: Order) -> UUID:
+    def order(self, order: Order) -> int:
         return order.id
 
     def patch(self, patch: Patch) -> list[str]:

@@ -15,16 +15,20 @@ from clusterconsensus import (
     QueryError,
     sync,
 )
+from clusterconsensus.calls import Permission
 from clusterconsensus.client import Client, class_lines, failover
 from clusterconsensus.client.submit_window import WINDOW
 from clusterconsensus.runtime import applier
 from clusterconsensus.runtime.clients import client_access
 from clusterconsensus.runtime.clients.class_line_server import ClassLineServer
+from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
 from clusterconsensus.transport import line_frames
+from clusterconsensus.transport.responder import Caller
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.client.line_helpers import Patch, Shop, SoldOut, query_runs, with_shops
 from tests.participant.helpers import FAST, error_of
 from tests.support.patience import PATIENCE, until
+from tests.system.fuzz.line import Recorder
 from tests.transport.certificates import names_of, write
 
 any_member = pytest.mark.parametrize(
@@ -98,6 +102,7 @@ async def test_unset_fields_and_computed_defaults_survive_the_line(shops):
     patches = [Patch(), Patch(price=0), Patch(name="", price=0)]
     expected = [[], ["price"], ["name", "price"]]
     assert await gather(client.call(Shop.patch, each) for each in patches) == expected
+    assert len(shops.groups) < 3
     assert await gather(client.read(Shop.given, each) for each in patches) == expected
     assert not shops.http
 
@@ -105,7 +110,8 @@ async def test_unset_fields_and_computed_defaults_survive_the_line(shops):
         """The method as a client knows it whose record has no such field yet."""
 
     ids = await gather(client.call(order, {}) for _ in range(5))
-    assert len(set(map(str, ids))) == 5
+    assert {type(each) for each in ids} == {int}
+    assert len(set(ids)) == 5
     assert not shops.http
 
 
@@ -284,6 +290,18 @@ async def test_line_has_the_permissions_of_its_certificate(shops, permission):
     await shops.wait_for_line(allowed)
     total = member.state.total
     assert isinstance(await error_of(forbidden()), DeniedError)
+    # A client without the permission gets no session, so give it one.
+    access = member.client_access
+    session = await access.open_session("app", "app", None)
+    head = access.cluster_id(), PATIENCE
+    call = line_frames.CallMethod(*head, session, 1, 1, line_frames.encode(["add", [], {}]))
+    server = ParticipantClientHandler(member).open_line(Caller("app", {Permission(permission)}))
+    server.attach(transport := Recorder(), lambda: None)
+    server.receive(line_frames.frame(1, call))
+    await until(lambda: transport.written)
+    [(_, response)] = line_frames.take_frames(transport.written, 100)
+    assert (response == line_frames.REFUSED) == (permission == "read")
+    total += permission == "submit"
     assert member.state.total == total
 
 
