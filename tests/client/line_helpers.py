@@ -6,8 +6,10 @@ import functools
 import inspect
 import itertools
 import time
+from collections import deque
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from uuid import uuid4
 
 import pytest
 from pydantic import BaseModel
@@ -37,7 +39,9 @@ class Seat:
 
 @dataclass
 class Order:
-    id: int = field(init=False, default_factory=lambda: next(_order_ids))
+    id: int = field(default_factory=lambda: next(_order_ids))
+    notes: deque[str] = field(default_factory=lambda: deque(maxlen=3))
+    """Plain data cannot hold this default, so it is attached to the call."""
 
 
 def begin_trace():

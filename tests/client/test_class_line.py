@@ -109,9 +109,11 @@ async def test_unset_fields_and_computed_defaults_survive_the_line(shops):
     def order(self, order: dict) -> object:
         """The method as a client knows it whose record has no such field yet."""
 
+    shops.groups.clear()
     ids = await gather(client.call(order, {}) for _ in range(5))
     assert {type(each) for each in ids} == {int}
     assert len(set(ids)) == 5
+    assert shops.groups == [1] * 5
     assert not shops.http
 
 
