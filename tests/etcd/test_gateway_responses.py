@@ -90,7 +90,7 @@ def test_each_path_needs_exactly_its_permission():
             assert (await client(f"/v3/{path}", permissions={"read"})).status == 403
         denied = await client("/v3/kv/put", KEY | {"prev_kv": True}, permissions={"submit"})
         assert "lacks read;" in denied.documents[0]["message"]
-        assert "--etcd-allow 'app=read+submit'" in denied.documents[0]["message"]
+        assert "--etcd-allow app=read+submit " in denied.documents[0]["message"]
         assert (await client("/metrics", method="GET", permissions={"submit"})).status == 403
 
     simulate(main)

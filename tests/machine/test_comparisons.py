@@ -370,9 +370,10 @@ def test_followers_with_other_results_do_not_outvote_the_master():
 
 def test_follower_with_other_results_takes_no_part_in_a_vote():
     local = SimpleNamespace(program=7, build=Build(1, 1, 9), had_other_packages=False)
+    follower = SimpleNamespace(copy=local)
     own = Summary(1, 0, WholeDigests({"x": 1}))
-    assert takes_part(local, own, local, Summary(1, 0, WholeDigests({"x": 2})))
-    assert not takes_part(local, own, local, Summary(2, 0, WholeDigests({"x": 2})))
+    assert takes_part(local, own, follower, Summary(1, 0, WholeDigests({"x": 2})))
+    assert not takes_part(local, own, follower, Summary(2, 0, WholeDigests({"x": 2})))
 
 
 @pytest.mark.essential

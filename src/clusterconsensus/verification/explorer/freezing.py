@@ -25,6 +25,7 @@ import msgspec
 
 from clusterconsensus.consensus.catchup import SnapshotTransfer
 from clusterconsensus.consensus.election import Candidacy
+from clusterconsensus.consensus.follower_copy import FollowerCopy
 from clusterconsensus.consensus.log import Log
 from clusterconsensus.consensus.membership import Request
 from clusterconsensus.consensus.progress import Progress
@@ -63,7 +64,9 @@ PLACES = (
 )
 """The attribute paths of a replica's permanent components."""
 
-_TRANSIENT = frozenset({Candidacy, Progress, CatchUpRound, Request, Departure, SnapshotTransfer})
+_TRANSIENT = frozenset(
+    {Candidacy, Progress, FollowerCopy, CatchUpRound, Request, Departure, SnapshotTransfer}
+)
 """Transient components. They do not refer to other components."""
 
 _OWN = ("_attempts_seen", "_halted", "settled")
