@@ -24,7 +24,8 @@ Math.max(...[...document.querySelectorAll("#calls :is(th, td:nth-child(-n + 4))"
 """The greatest number of lines in a heading, a time or a name of the table of calls."""
 
 IS_REVEALED = """
-[["#rows .wrong", ".scroll"], ["#list :is(.wrong, .finding)", "#list"]].map(([selector, container]) =>
+[["#rows .wrong", ".scroll"], ["#list :is(.wrong, .finding)", "#list"]]
+.map(([selector, container]) =>
   [...document.querySelectorAll(selector)].some((element) => {
     const own = element.getBoundingClientRect();
     const box = element.closest(container).getBoundingClientRect();

@@ -2,8 +2,6 @@
 
 from typing import Any, assert_type
 
-from clusterconsensus.monitoring.tracing import TracedParticipant
-
 from clusterconsensus import (
     EventHandler,
     Machine,
@@ -20,6 +18,7 @@ from clusterconsensus import (
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 from clusterconsensus.jobs import Jobs, RunningTask, TaskResult, current_task
+from clusterconsensus.participant.tracing import TracedParticipant
 from clusterconsensus.store import Lock, SharedStore, Store, StoreClient
 from clusterconsensus.testing import with_context
 from examples import seat_service
