@@ -15,8 +15,8 @@ import msgspec
 from clusterconsensus.codec.canonical import canonical
 from clusterconsensus.codec.models import (
     dump_scalar,
+    is_text_type,
     load_model,
-    load_model_or_text,
     model_fields,
     require_model,
 )
@@ -47,4 +47,8 @@ def convert(data: Any, annotation: Any) -> Any:
 
 def convert_at_level_7(data: Any, annotation: Any) -> Any:
     """Convert like ``models.convert``, but build no collection, as at feature levels 5 to 7."""
-    return msgspec.convert(data, annotation, dec_hook=load_model_or_text)
+    return msgspec.convert(data, annotation, dec_hook=_load_at_level_7)
+
+
+def _load_at_level_7(kind: Any, data: Any) -> Any:
+    return kind(data) if type(data) is str and is_text_type(kind) else load_model(kind, data)

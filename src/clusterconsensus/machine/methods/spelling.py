@@ -17,6 +17,7 @@ from clusterconsensus.machine.fields import Field, encode_default, record_fields
 from clusterconsensus.machine.methods.method import Arguments, Method
 
 _SEPARATORS = str.maketrans("", "", "_-. ")
+_NESTED = frozenset({dict, list})
 
 
 def check_spelling(
@@ -30,16 +31,19 @@ def check_spelling(
 def _check(method: Method, plain: Any, value: Any) -> None:
     """Check a value and its parts, given the data from which it was converted."""
     kind: type = type(value)
-    if value is plain or type(plain) not in (dict, list):
+    if value is plain or type(plain) not in _NESTED:
         return
     if is_root_model(kind):
         _check(method, plain, value.root)
         return
     if type(plain) is dict:
+        known_keys, _ = _spellings(kind)
+        if plain.keys() <= known_keys and _NESTED.isdisjoint(map(type, plain.values())):
+            return  # the usual record: it has no unknown key, and no part that could have one
         for record in _records_of(method, value):
             _check_keys(method, record, plain, value)
     for part, converted in _pairs(plain, value):
-        if type(part) in (dict, list):
+        if type(part) in _NESTED:
             _check(method, part, converted)
 
 
