@@ -23,7 +23,7 @@ def is_majority(voters: Sequence[Incarnation], granted: Collection[Incarnation])
     """Return whether ``granted`` contains a majority of ``voters``, ignoring non-voters (M5)."""
     if not voters:
         return False
-    return sum(voter in granted for voter in voters) >= majority_size(len(voters))
+    return len([voter for voter in voters if voter in granted]) >= majority_size(len(voters))
 
 
 def majority_value(
