@@ -40,6 +40,21 @@ class Patches(pydantic.RootModel[list[Strict | str | None]]):
     pass
 
 
+class Serial(pydantic.BaseModel, frozen=True):
+    number: int
+    note: str = ""
+
+
+class Linked(pydantic.BaseModel):
+    """Its comparison with another instance never ends."""
+
+    note: str = ""
+    _root: object = None
+
+    def model_post_init(self, context):
+        self._root = self
+
+
 @dataclasses.dataclass
 class Envelope:
     id: int
@@ -57,6 +72,8 @@ VALUES = [
     (dict[int, Patch], {2**100: Patch(city="Oslo")}),
     (Patches, Patches([None, '{"', Strict(city="Oslo")])),
     (Envelope, Envelope(1, Patch(city="Oslo"))),
+    (frozenset[Serial], frozenset({Serial(number=2**100)})),
+    (Linked, Linked()),
 ]
 
 

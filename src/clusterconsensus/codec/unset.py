@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.codec.models import encode_field
+from clusterconsensus.codec.models import encode_field, json_enc_hook
 from clusterconsensus.codec.nesting import SETS, SIMPLE, is_flat
 from clusterconsensus.codec.records import is_model, is_record, is_root_model, values_of
 
@@ -82,6 +82,9 @@ def _parts(value: Any) -> Iterable[tuple[str | int, object]]:
 
 def _text(key: object) -> str:
     """Return the same text for a key before and after its conversion, as for ``"17"`` and 17."""
-    if type(key) in (str, int):  # JSON holds larger integers than MessagePack
+    if type(key) in (str, int):
         return str(key)
-    return str(msgspec.msgpack.decode(encode_field(key)))
+    try:
+        return str(msgspec.msgpack.decode(encode_field(key)))
+    except OverflowError:  # JSON holds larger integers than MessagePack
+        return msgspec.json.encode(key, enc_hook=json_enc_hook).decode()

@@ -44,7 +44,7 @@ class LostTypes:
         try:
             if sent == arrived:
                 return []
-        except ValueError:
+        except Exception:  # equality is the application's code, and may follow a private cycle
             pass
         before = Counter(each for each in _types_in(sent) if each not in _PLAIN)
         if not before:
