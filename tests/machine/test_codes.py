@@ -87,6 +87,9 @@ HARMLESS = [
     "class T(Enum):\n <OLD = 1¦>\n OTHER = 2\n _missing_ = classmethod(lambda cls, _: cls.OTHER)",
     "T = tuple[Enum('Status', 'OPEN DONE', module='a'), <int¦Enum('Status', 'NEW OPEN DONE')>]",
     "class T(NamedTuple):\n cents: int\n <discount¦rebate>: int\n <¦tax: int = 0>",
+    "class T(collections.namedtuple('Point', 'x y')):\n y: int",
+    "Line = dataclasses.make_dataclass('Line', [('x', int), ('y', int)])\n"
+    "T = tuple[Line, <int¦NamedTuple('Line', [('y', int), ('x', int)])>]",
     TAGGED.format(1, "<B¦C>", 2) + "T = A | <B¦C>",
     TAGGED.format("<True¦'A2'>", "<B¦Old>", "<'B'¦'A'>") + "T = A | <B¦Old>",
 ]

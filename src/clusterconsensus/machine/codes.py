@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
+from types import GenericAlias
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -24,6 +25,7 @@ from clusterconsensus.machine.fields import (
     encode_default,
     record_fields,
     record_types_in,
+    records_in,
     types_in,
 )
 
@@ -60,6 +62,8 @@ class Declared(NamedTuple):
 
     table: CodeTable
     enum: type[Enum] | None = None
+    recorded_fields: tuple[str, ...] = ()
+    """A named tuple's fields in ``records_in``, which omits unannotated ones, and namesakes."""
 
     def names_of(self, code: bytes) -> list[str]:
         """Return what a code is read as. The list is empty if it cannot be read."""
@@ -75,7 +79,14 @@ def declared_in(*annotations: Any) -> list[Declared]:
     """Return the tables of the types in some annotations, also in records or in a ``Literal``."""
     found = types_in(*annotations, *record_types_in(*annotations), with_bounds=True)
     kinds = dict.fromkeys(each if isinstance(each, type) else type(each) for each in found)
-    declared = [each for kind in kinds for each in _declared_by(kind)]
+    records = records_in(GenericAlias(tuple, annotations))
+    declared = [
+        each._replace(recorded_fields=tuple(records.get(kind.__name__, ())))
+        if each.table.family == "tuple"
+        else each
+        for kind in kinds
+        for each in _declared_by(kind)
+    ]
     tags = {
         kind.__qualname__: encode_default(tag) for kind in kinds for tag in tag_of(kind).values()
     }
@@ -148,7 +159,7 @@ def check_positions(records: Records, declared: Collection[Declared]) -> None:
     """
     for each in declared:
         fields = records.get(each.table.name.rpartition(".")[2])
-        if fields and each.table.family == "tuple":
+        if fields and each.recorded_fields not in ((), tuple(fields)):
             check_codes([msgspec.structs.replace(each.table, codes=_positions(fields))], [each])
 
 
