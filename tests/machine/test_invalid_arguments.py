@@ -55,6 +55,15 @@ class Typed(TypedDict, total=False):
     customer: Customer
 
 
+class Named(TypedDict, total=False):
+    name: str
+
+
+class Both(TypedDict, total=False):
+    typed: Typed
+    named_only: Named
+
+
 class Open(BaseModel):
     model_config = ConfigDict(extra="allow")
     wants_mail: bool = True
@@ -93,6 +102,7 @@ def received(annotation, plain):
         (Model, {"customer": WRONG}),
         (Typed, WRONG),
         (Typed, {"other": 1, "customer": WRONG}),
+        (Both, {"typed": WRONG}),
         (Row, ["Row", WRONG]),
         (RootModel[list[Model]], [{}, WRONG]),
         (tuple[int, Customer | None], [1, WRONG]),
@@ -115,10 +125,24 @@ def test_key_that_was_meant_for_an_omitted_field_is_refused(annotation, plain):
         (Open, WRONG),
         (Renaming, {**WRONG, "customer": WRONG}),
         (tuple[Typed, dict[str, Any]], [{}, WRONG]),
+        (Both, {"named_only": WRONG}),
     ],
 )
 def test_other_unknown_keys_are_accepted(annotation, plain):
     assert received(annotation, plain)
+
+
+def test_key_is_compared_with_the_typed_dict_of_its_own_parameter():
+    class Pair(Machine):
+        @query
+        def take(self, typed: Typed, named_only: Named, *more: Typed) -> int:
+            return len(named_only)
+
+    for args, named in (([{}, WRONG], {}), ([{}], {"named_only": WRONG})):
+        assert bind_query(Pair(), ["take", args, named])(Pair()) == 0
+    for args in ([WRONG, {}], [{}, {}, WRONG]):
+        with pytest.raises(InvalidChangeError, match="write 'wants_mail'"):
+            bind_query(Pair(), ["take", args, {}])
 
 
 class Stage(Enum):

@@ -19,59 +19,80 @@ from clusterconsensus.machine.methods.method import Arguments, Method
 _SEPARATORS = str.maketrans("", "", "_-. ")
 _NESTED = frozenset({dict, list})
 
+_TypedDicts = list[tuple[type, set[str]]]
+"""The ``TypedDict`` classes that a value or its parts may have, each with its keys."""
+
 
 def check_spelling(
     method: Method, args: Sequence[object], named: Mapping[str, object], bound: Arguments
 ) -> None:
     """Raise ``TypeError`` if the conversion of a call to ``bound`` has lost such a key."""
+    by_step, of_all = _typed_dicts_of_method(method)
     for step, value in method.given_values(args, named, bound).items():
-        _check(method, args[step] if isinstance(step, int) else named[step], value)
+        plain = args[step] if isinstance(step, int) else named[step]
+        _check(method, plain, value, by_step.get(step, of_all))
 
 
-def _check(method: Method, plain: Any, value: Any) -> None:
+def _check(method: Method, plain: Any, value: Any, typed: _TypedDicts) -> None:
     """Check a value and its parts, given the data from which it was converted."""
     kind: type = type(value)
     if value is plain or type(plain) not in _NESTED:
         return
     if is_root_model(kind):
-        _check(method, plain, value.root)
+        _check(method, plain, value.root, typed)
         return
+    records: list[type] = []
     if type(plain) is dict:
         known_keys, _ = _spellings(kind)
         if plain.keys() <= known_keys and _NESTED.isdisjoint(map(type, plain.values())):
             return  # the usual record: it has no unknown key, and no part that could have one
-        for record in _records_of(method, value):
+        records = _records_of(value, typed)
+        for record in records:
             _check_keys(method, record, plain, value)
-    for part, converted in _pairs(plain, value):
+    for key, part, converted in _parts(plain, value):
         if type(part) in _NESTED:
-            _check(method, part, converted)
+            inner = typed and [each for kind in records for each in _typed_dicts_of(kind, key)]
+            _check(method, part, converted, inner or typed)  # a type variable names none
 
 
-def _pairs(plain: Any, value: Any) -> Iterable[tuple[object, object]]:
-    """Return each part of plain data with the value that it has become."""
+def _parts(plain: Any, value: Any) -> Iterable[tuple[object, object, object]]:
+    """Return each part of plain data with its key, if any, and the value that it has become."""
     kind: type = type(value)
     if type(plain) is list:
         if is_array_like(kind):
-            return zip(plain[len(tag_of(kind)) :], values_of(value).values(), strict=False)
+            return zip(repeat(None), plain[len(tag_of(kind)) :], values_of(value).values())
         if isinstance(value, SETS):  # it has no order, so one member stands for all
-            return zip(plain, repeat(next(iter(value), None)))
-        return zip(plain, value, strict=False) if isinstance(value, list | tuple | deque) else ()
+            return zip(repeat(None), plain, repeat(next(iter(value), None)))
+        return zip(repeat(None), plain, value) if isinstance(value, list | tuple | deque) else ()
     parts = value if isinstance(value, dict) else values_of(value)
     if isinstance(value, dict) and len(value) == len(plain) and value.keys() != plain.keys():
-        return zip(plain.values(), value.values(), strict=True)  # the keys were converted
-    return [(part, parts[key]) for key, part in plain.items() if key in parts]
+        return zip(repeat(None), plain.values(), value.values())  # the keys were converted
+    return [(key, part, parts[key]) for key, part in plain.items() if key in parts]
 
 
-def _records_of(method: Method, value: object) -> list[type]:
+def _records_of(value: object, typed: _TypedDicts) -> list[type]:
     """Return the record types that a value may have. A ``TypedDict`` leaves only its keys."""
     if type(value) is not dict:
         return [type(value)]
-    return [kind for kind, keys in _typed_dicts(method) if value.keys() <= keys]
+    return [kind for kind, keys in typed if value.keys() <= keys]
 
 
 @lru_cache(maxsize=1024)
-def _typed_dicts(method: Method) -> list[tuple[type, set[str]]]:
-    kinds = filter(is_typeddict, record_types_in(*method.annotations.values()))
+def _typed_dicts_of_method(method: Method) -> tuple[dict[int | str, _TypedDicts], _TypedDicts]:
+    """Return those of each parameter, by name and by index, and those of all parameters."""
+    names: dict[int | str, str] = {name: name for name in method.annotations}
+    names.update(enumerate(method.signature.positional))
+    by_step = {step: _typed_dicts(method.annotations.get(name)) for step, name in names.items()}
+    return by_step, _typed_dicts(*method.annotations.values())
+
+
+@lru_cache(maxsize=1024)
+def _typed_dicts_of(kind: type, key: object) -> _TypedDicts:
+    return _typed_dicts(*(each.annotation for each in record_fields(kind) or () if each.key == key))
+
+
+def _typed_dicts(*annotations: Any) -> _TypedDicts:
+    kinds = filter(is_typeddict, record_types_in(*annotations))
     return [(kind, {field.key for field in record_fields(kind) or ()}) for kind in kinds]
 
 
