@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from clusterconsensus.cli.main import main
-from tests.cli.test_replay import Project
+from tests.cli.replay_helpers import Project
 
 pytestmark = pytest.mark.slow
 

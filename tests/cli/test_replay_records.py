@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.cli.test_replay import Project
+from tests.cli.replay_helpers import Project
 
 SHOP = """
 import attrs, enum, typing

@@ -1,7 +1,6 @@
 """``Client.call`` and ``Client.read`` with the methods of a ``Machine``."""
 
 import asyncio
-import contextlib
 import math
 from collections import OrderedDict, deque
 from dataclasses import dataclass, field
@@ -21,19 +20,16 @@ from clusterconsensus import (
     InvalidChangeError,
     Machine,
     OutcomeUnknownError,
-    Participant,
     QueryError,
     calls,
     query,
     sync,
 )
-from clusterconsensus.client import Client
 from clusterconsensus.client.failover import Failover
 from clusterconsensus.codec.models import encode
 from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
-from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.responder import Caller
-from tests.harness.ports import Ports
+from tests.client.typed_helpers import serving
 from tests.participant.helpers import STEADY, run
 from tests.support.patience import PATIENCE
 from tests.transport.http.helpers import Stock
@@ -103,22 +99,6 @@ class Till(Machine):
     @query
     def mistyped(self) -> int:
         return "text"
-
-
-@contextlib.asynccontextmanager
-async def serving(directory, state):
-    with Ports() as ports:
-        address = ports.take()
-        options = {"member": "a", "members": {"a": address}, "settings": STEADY}
-        transport = HttpTransport(address)
-        async with (
-            Participant(
-                cluster="shop", state=state, directory=directory, transport=transport, **options
-            ) as member,
-            Client(address, "shop", timeout=PATIENCE) as client,
-        ):
-            await member.wait_for_master()
-            yield member, client
 
 
 def scenario(test):

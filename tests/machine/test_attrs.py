@@ -14,7 +14,7 @@ from clusterconsensus.machine.methods.signatures import logged_with
 from tests.machine.defaults import CODEC, sent
 from tests.machine.helpers import NOW, through
 from tests.system.cluster_lifecycle.children import SOURCE
-from tests.system.cluster_lifecycle.test_program_identity import identity
+from tests.system.cluster_lifecycle.program_identity import identity
 
 CALL = ["take", [], {}]
 

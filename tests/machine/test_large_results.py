@@ -14,7 +14,7 @@ from clusterconsensus.codec import nesting
 from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.codec.same_classes import has_same_classes
 from clusterconsensus.machine.methods import method
-from tests.machine.test_round_trip import receive
+from tests.machine.round_trips import receive
 
 
 class Colour(Enum):

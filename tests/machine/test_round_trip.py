@@ -30,12 +30,12 @@ from typing_extensions import TypedDict
 
 from clusterconsensus import Context, InvalidChangeError, Machine
 from clusterconsensus.codec import MsgpackCodec, pairing
-from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.machine import call
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.harness.commands import process_output
 from tests.harness.processes import ROOT
 from tests.machine.helpers import holding, restarted
+from tests.machine.round_trips import machine_with, receive
 
 T = TypeVar("T")
 ID = UUID(int=0xABC)
@@ -163,31 +163,12 @@ def struct(annotation, value):
     return kind, kind(value)
 
 
-def machine_with(parameter=Any, returns=Any, result=None):
-    """Return a machine whose method ``take`` keeps its argument and returns ``result``."""
-
-    def take(self, value=None):
-        self.taken.append(value)
-        return result
-
-    take.__annotations__ = {"value": parameter, "return": returns}
-    return type("Taker", (Machine,), {"take": take, "taken": []})()
-
-
 def send(annotation, value):
     """Return an argument as the method receives it."""
     machine, codec = machine_with(annotation), MsgpackCodec()
     _, change = call(machine, type(machine).take, (value,), {})
     machine.apply(codec.decode_change(codec.encode_change(change)), Context(1, 0, 0.0, 1))
     return machine.taken[0]
-
-
-def receive(annotation, result, level=FEATURE_LEVEL):
-    """Return a result as the caller receives it."""
-    machine, codec = machine_with(returns=annotation, result=result), MsgpackCodec()
-    method, change = call(machine, type(machine).take, (), {})
-    found = machine.apply(change, Context(1, 0, 0.0, 1, level=level))
-    return method.result(codec.decode_result(codec.encode_canonical_result(found)))
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.feature_levels import UNSET_LEVEL
 from clusterconsensus.machine import call, query
 from clusterconsensus.runtime.change_encoder import ChangeEncoder, LevelTooLowError
-from tests.client.test_typed_calls import serving
+from tests.client.typed_helpers import serving
 from tests.harness.ports import Ports
 from tests.harness.processes import Process
 from tests.machine.defaults import logged, taking
