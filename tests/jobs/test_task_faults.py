@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import json
 import random
+import re
 from collections import defaultdict
 
 import pytest
@@ -26,6 +27,7 @@ class Trial:
         self.has_faults, self.faults = True, 0
         self.acknowledged, self.never_again = {}, set()
         self.finals, self.tokens, self.problems = {}, {}, []
+        self.keys, self.asked_to_end, self.ended = {}, set(), set()
         self.runs = defaultdict(int)
         apply = cluster.apply
 
@@ -50,6 +52,10 @@ class Trial:
         if len(holders) != len(set(holders)):
             self.problems.append("two unfinished tasks have one key")
         for id, record in records.items():
+            if record.get("is_cancelled"):
+                self.asked_to_end.add(id)
+            if "finished_at" in record:
+                self.ended.add(id)
             outcome = record.get("status"), record.get("return_value"), record.get("progress")
             is_final = outcome[0] in FINAL or id in self.finals
             if is_final and self.finals.setdefault(id, outcome) != outcome:
@@ -120,19 +126,37 @@ class Trial:
             async with jobs:
                 await dead.wait()
 
+    async def enqueue(self, work):
+        """Return a task, or None if the call is refused because a cancelled task has its key."""
+        unique = self.rng.choice([None, "a", "b"])
+        task = work.using(unique=unique, delay=self.rng.choice([0, 0, 1]))
+        asked_before, ended_before = set(self.asked_to_end), set(self.ended)
+        try:
+            result = await task.enqueue(self.rng.choice(KINDS))
+        except ConsensusError:
+            raise
+        except RuntimeError as error:
+            refusal = re.match(
+                r"nothing was enqueued, because the cancelled task (\w+)", str(error)
+            )
+            if not refusal:
+                raise
+            assert refusal[1] in self.asked_to_end - ended_before
+            assert self.keys[refusal[1]] == unique
+            return None
+        assert result.id not in asked_before, "a call was merged into a cancelled task"
+        self.acknowledged[result.id], self.keys[result.id] = result, unique
+        return result
+
     async def call(self):
         _, work, dead = self.process()
         for _ in range(12):
             if dead.is_set():
                 _, work, dead = self.process()
             with contextlib.suppress(ConsensusError):
-                task = work.using(
-                    unique=self.rng.choice([None, "a", "b"]), delay=self.rng.choice([0, 0, 1])
-                )
-                result = await task.enqueue(self.rng.choice(KINDS))
-                self.acknowledged[result.id] = result
+                result = await self.enqueue(work)
                 await asyncio.sleep(self.rng.choice([0, 0.005, 0.05, 0.5, 1]))
-                if self.rng.random() < 0.4 and await result.cancel():
+                if self.rng.random() < 0.4 and result is not None and await result.cancel():
                     self.never_again.add(result.id)
 
 
