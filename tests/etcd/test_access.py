@@ -66,7 +66,8 @@ def test_permissions_follow_from_the_request_and_the_certificate(tmp_path):
                 for path, body, needed in NEEDS:
                     status, content = await request(here, client, path, body)
                     assert status == (200 if needed <= granted else 403), (name, path, body)
-                    assert status == 200 or f"--etcd-allow '{name}=" in content
+                    grant = f"{name}={'+'.join(sorted(needed | granted))}"
+                    assert status == 200 or f"--etcd-allow {grant} (" in content
                 pem = client.pem()
                 keys = grpc.ssl_channel_credentials(pem.authority, pem.key, pem.certificate)
                 target = [("grpc.ssl_target_name_override", "localhost")]

@@ -222,7 +222,7 @@ MISTAKES = [
     # Values that differ between members
     stores("uuid4", nondeterministic("uuid.uuid4", UUID), "uuid4()"),
     stores("random", nondeterministic("random.randint", RANDOM), "random.randint(1, 6)"),
-    stores("secrets", nondeterministic("secrets.", "secrets as arguments"), "secrets.token_hex()"),
+    stores("secrets", nondeterministic("secrets.token_hex", UUID), "secrets.token_hex()"),
     stores("time.time", nondeterministic("time.time", TIME), "time.time()"),
     stores("datetime.now", nondeterministic("datetime.datetime.now", TIME), "datetime.now(UTC)"),
     stores("date.today", nondeterministic("datetime.date.today", TIME), "date.today()"),
