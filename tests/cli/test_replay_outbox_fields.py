@@ -59,7 +59,7 @@ def test_retired_field_passes_only_if_its_deploy_is_harmless(
                 await asyncio.sleep(5)
             if cluster.divergences:
                 return
-        assert not shop.unsent
+        assert not await cluster.processes["a"].run(lambda it: it.read(lambda shop: shop.unsent))
 
     new = SHOP.format(field="", declaration=RETIRING, since_version=since_version)
     cluster = Rollout(tmp_path, monkeypatch, [OLD, new])

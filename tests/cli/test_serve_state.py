@@ -51,10 +51,18 @@ def test_state_is_served_and_survives_a_stop_and_a_kill(state, add_two, tmp_path
 
 
 @pytest.mark.slow
-def test_variable_that_names_no_class_leaves_the_member_a_store(tmp_path, monkeypatch):
-    monkeypatch.setenv("CLUSTERCONSENSUS_STATE", "production")
-    with Served(tmp_path, "a") as members:
-        assert members.command("status").stdout.startswith("store:")
+def test_variable_that_names_no_class_is_refused(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(logging, "basicConfig", Mock())
+    with variables(name="a", members="a=127.0.0.1:1", directory=tmp_path / "a", state="production"):
+        assert main(["serve"]) == 2
+    assert "is 'production': write module:Class, or unset it" in capsys.readouterr().err
+    assert not (tmp_path / "a").exists()
+
+
+def test_empty_state_option_is_refused(capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main(["serve", "--state="])
+    assert "--state: must not be empty" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -92,9 +100,8 @@ def test_directory_of_the_other_kind_is_refused_before_writing(owner, other, kin
         ([f"--state={TILL}", "--cluster=store"], "set --cluster"),
         ([f"--state={TILL}", "--quota=1GiB"], "--quota applies only to a store"),
         ([f"--state={TILL}", "--etcd=127.0.0.1:1"], "--etcd applies only to a store"),
-        (["--state="], "write package.module:Factory"),
-        (["--state=till"], "write package.module:Factory"),
-        (["--state=till.Till"], "write package.module:Factory"),
+        (["--state=till"], "write module:Class"),
+        (["--state=till.Till"], "write module:Class"),
         (["--state=till.py:Till"], "names a file: write package.module:Factory, without .py"),
         (["--state=absent.py:Till"], "names a file"),
         (["--state=./till.py:Till"], "write package.module:Factory"),

@@ -12,6 +12,16 @@ EXCEPTIONS = {
         "django_backends/postgres_site/process_tasks",
         "subprocess.run",
     ): "a user's task that detaches a program",
+    ("cli/outbox_handlers", "multiprocessing.get_context"): "a user's handler with a pool",
+    ("runtime/duties/outbox_programs", "os.fork"): "a user's program that forks beside an outbox",
+    **dict.fromkeys(
+        [
+            ("system/application/shop/handlers", "concurrent.futures.ProcessPoolExecutor"),
+            ("system/application/shop/handlers", "multiprocessing.get_context"),
+            ("system/application/shop/handlers", "multiprocessing.parent_process"),
+        ],
+        "a user's handler with a pool",
+    ),
     ("machine/forking", "os.fork"): "a user's program that forks during a snapshot",
     ("simulation/test_loop", "asyncio.create_subprocess_exec"): "a call that a simulation refuses",
     ("simulation/test_loop", "subprocess.run"): "a call that a simulation refuses",

@@ -35,8 +35,14 @@ def result(machine, caller, level=ATTRS_LEVEL):
 
 
 def reservation(in_base, in_class, **options):
-    base = attrs.make_class("Base", {"tenant": attrs.field(default="a"), **in_base}, **options)
-    fields = {"zone": attrs.field(default=1), **in_class, "amount": attrs.field(default=5)}
+    base = attrs.make_class(
+        "Base", {"tenant": attrs.field(default="a", type=str), **in_base}, **options
+    )
+    fields = {
+        "zone": attrs.field(default=1, type=int),
+        **in_class,
+        "amount": attrs.field(default=5, type=int),
+    }
     return attrs.make_class("Reservation", fields, bases=(base,), **options)()
 
 
@@ -45,7 +51,7 @@ def reservation(in_base, in_class, **options):
 @pytest.mark.parametrize("default", ["", attrs.Factory(list)], ids=["constant", "factory"])
 @pytest.mark.parametrize("is_inherited", [True, False])
 def test_added_field_changes_no_result(slots, default, is_inherited):
-    added = {"region": attrs.field(default=default)}
+    added = {"region": attrs.field(default=default, type=str | list[str])}
     old = returning(reservation({}, {}, slots=slots))
     new = returning(reservation(*((added, {}) if is_inherited else ({}, added)), slots=slots))
     for caller in (old, new):
