@@ -109,6 +109,9 @@ def test_no_task_raises_for_grpc_peer_that_sends_a_malformed_notice():
                 await until(lambda: transport.statistics()["fault_malformed"])
         finally:
             await server.stop(None)
+        await until(
+            lambda: len(asyncio.all_tasks()) == 1
+        )  # the server's handler ends a little later
 
     run(main())
 

@@ -23,9 +23,10 @@ from clusterconsensus.codec.unset import Unset
 
 NAME = b'"clusterconsensus.unset":'
 
-_STRING = rb'"(?:[^"\\]++|\\.)*+"'
-_FIRST_KEY = re.compile(rb'(?:[^"{]++|%s|\{\})*+\{(%s):' % (_STRING, _STRING))
-_MEMBER = re.escape(NAME) + rb"(\[(?:[][0-9]|%s|,(?!%s:))*+)" % (_STRING, _STRING)
+# No possessive quantifiers: Python 3.11 before 3.11.5 matches some of them wrongly.
+_STRING = rb'"[^"\\]*(?:\\.[^"\\]*)*"'
+_FIRST_KEY = re.compile(rb'(?:[^"{]|%s|\{\})*\{(%s):' % (_STRING, _STRING))
+_MEMBER = re.escape(NAME) + rb"(\[(?:[][0-9]|%s|,(?!%s:))*)" % (_STRING, _STRING)
 _FORMS = re.compile(rb"\{(?:%s|%s:\{%s\})," % (_MEMBER, _STRING, _MEMBER))
 
 
