@@ -110,13 +110,43 @@ def test_aliases_in_different_stores_may_have_one_location(monkeypatch, tmp_path
         assert messages == []
 
 
-@pytest.mark.parametrize("location", [URL, f"unix://:{PASSWORD}@/run/redis", "127.0.0.1:11211"])
-def test_server_in_location_is_a_warning_and_its_entries_stay_readable(store, location, caplog):
+@pytest.mark.parametrize(
+    "location",
+    [
+        "redis://127.0.0.1:6379/1",
+        "redis://:@127.0.0.1",
+        "redis://ada@127.0.0.1:6379,redis://ada@127.0.0.1:6380",
+        "redis://127.0.0.1?password=&db=1",
+        "127.0.0.1:11211",
+    ],
+)
+def test_server_in_location_is_a_warning_and_its_entries_stay_readable(store, location):
     store.cache(location, max_entries=1, max_bytes=1000).set({":1:k": b"7"})
     with checked(default={"LOCATION": location}) as [message]:
         assert (message.id, message.is_serious()) == ("clusterconsensus.W001", False)
         assert caches["default"].get("k") == 7
-    assert PASSWORD not in f"{message} {message!r} {caplog.text}"
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    "location",
+    [
+        URL,
+        URL.encode(),
+        f"rediss://ada:{PASSWORD}@127.0.0.1",
+        f"unix://:{PASSWORD}@/run/redis",
+        f"unix:///run/redis?db=0&password={PASSWORD}",
+        f"redis://127.0.0.1:6380,{URL}",
+    ],
+)
+def test_password_in_location_is_refused_and_neither_stored_nor_shown(store, location, caplog):
+    revision = store.range("").revision
+    with checked(default={"LOCATION": location}) as [message]:
+        assert (message.id, message.is_serious()) == ("clusterconsensus.E004", True)
+        with pytest.raises(ImproperlyConfigured, match="must not contain a password") as raised:
+            caches["default"].set("k", 7)
+    assert store.range("").revision == revision
+    assert PASSWORD not in f"{message} {message!r} {raised.value} {caplog.text}"
 
 
 @pytest.mark.parametrize("location", [[URL, URL], None])

@@ -27,6 +27,8 @@ _OLD_KEYS = ["timeout", "max_entries", "cull_frequency"]
 _UNLIMITED = 2**31 - 1
 _SERVER = re.compile(r"://|@|:\d{4,5}\b")
 """Matches the addresses of Redis and Memcached."""
+_PASSWORD = re.compile(r"://[^/:]*:[^/]+@|[?&]password=[^&]")
+"""Matches the two places for a password in a Redis URL."""
 
 
 class CacheSettings:
@@ -60,11 +62,19 @@ class CacheSettings:
             text = f"LOCATION must be a name such as 'sessions', got a {type(location).__name__}"
             self.problems.append(checks.Error(text, id="clusterconsensus.E001"))
             return None
-        if _SERVER.search(str(location)):
+        name = location.decode(errors="replace") if isinstance(location, bytes) else location
+        if _PASSWORD.search(name):
+            text = (
+                "LOCATION must not contain a password: it only names this cache, and backups "
+                "contain that name; use a name such as 'sessions', which starts an empty cache"
+            )
+            self.problems.append(checks.Error(text, id="clusterconsensus.E004"))
+            return None
+        if _SERVER.search(name):
             self._warn(
                 "W001",
-                "LOCATION is a server's address, but only names this cache, so backups contain any "
-                "password in it; a name such as 'sessions' avoids that, and starts an empty cache",
+                "LOCATION is a server's address, but only names this cache; another name, such as "
+                "'sessions', starts an empty cache",
             )
         return location
 
