@@ -127,11 +127,22 @@ def test_a_prefix_sets_the_time_zone(prefix, timezone):
 @pytest.mark.parametrize(
     "cron", ["*/120 * * * *", "0 */48 * * *", "0 0 */45 * *", "5/90 * * * * *", "0 0 * * Mon/14"]
 )
-def test_a_step_beyond_its_field_is_logged_and_keeps_its_stored_rule(cron, caplog):
+@pytest.mark.essential
+def test_a_step_beyond_its_field_is_refused(cron):
+    with pytest.raises(ValueError, match=r"exceeds \d+, so only one value would match.*'every'"):
+        timetable(None, cron, None)
+
+
+@pytest.mark.parametrize("cron", ["*/60 * * * *", "*/45 */24 */31 */12 *", "0 0 1-7 * */7"])
+def test_a_step_within_its_field_keeps_its_stored_rule(cron):
     assert timetable(None, cron, None).rule == f"{cron} UTC"
-    [message] = caplog.messages
-    assert cron in message
-    assert "only its first value matches" in message
+
+
+def test_a_long_step_in_a_list_selects_the_first_monday():
+    found = ticks(timetable(None, "0 0 */100,1-7 * mon", None), "2027-01-01T12:00Z", 2)
+    assert found == [
+        datetime.fromisoformat(f"2027-{day}T00:00Z").timestamp() for day in ("01-04", "02-01")
+    ]
 
 
 @pytest.mark.slow
