@@ -221,6 +221,46 @@ def test_watch_as_the_first_use_sees_the_next_write():
     run(main())
 
 
+@pytest.mark.slow
+@ROLES
+def test_watch_that_is_not_entered_sees_the_write_that_starts_the_store(role, configure):
+    async def main():
+        try:
+            with pytest.raises(SettingsError):
+                await store.get("key")
+            configure()
+            revisions = [await store.put("key", value) for value in "ab"]
+            assert [(await anext(watch))[0] for _ in revisions] == revisions
+        finally:
+            await watch.aclose()
+            await store.aclose()
+
+    store = lazy(Store, role)
+    watch = store.watch("key")
+    run(main())
+
+
+@pytest.mark.essential
+def test_start_opens_a_watch_although_others_are_invalid_or_closed():
+    async def main():
+        await closed.aclose()
+        revision = await store.put("key", "a")
+        async with valid:
+            await store.put("key", "b")
+            assert (await anext(valid))[0] == revision
+        with pytest.raises(TypeError, match="revision must be an integer"):
+            await anext(invalid)
+        with pytest.raises(ParticipantClosedError):
+            await anext(closed)
+        await store.aclose()
+
+    store = LazyStore(TemporaryStore)
+    invalid = store.watch("key", revision="1")
+    closed = store.watch("key")
+    valid = store.watch("key")
+    run(main())
+
+
 def test_cancelled_first_use_leaves_the_start_to_the_others():
     async def main():
         first, second = (asyncio.create_task(store.counter("n").add()) for _ in range(2))
