@@ -10,6 +10,7 @@ from collections.abc import Container, Iterable, Iterator, Reversible
 from functools import cached_property
 from typing import Any, get_origin
 
+from msgspec import Raw
 from msgspec.inspect import AnyType, CustomType, type_info
 
 from clusterconsensus.codec.nesting import SETS, SIMPLE, parts_of
@@ -20,8 +21,8 @@ ITERABLES = (Iterable, Reversible, Container)
 
 _PLAIN = SIMPLE | {list, dict}
 
-_KEEP_CONTENT = (str, int, float, dict, list, tuple, *SETS)
-"""The classes whose instances arrive as equal scalars, or as containers with the same content."""
+_KEEP_CONTENT = (str, int, float, dict, list, tuple, *SETS, Raw)
+"""The classes whose instances arrive with the same content. That of ``Raw`` is JSON already."""
 
 
 class LostTypes:
