@@ -1,5 +1,7 @@
 """An edit must not give a stored enum value, position, tag or key another meaning."""
 
+import asyncio
+import contextlib
 import io
 import sys
 from types import ModuleType
@@ -7,14 +9,18 @@ from types import ModuleType
 import msgspec
 import pytest
 
-from clusterconsensus import ReplayError
-from clusterconsensus.machine.methods.guard import objection
+from clusterconsensus import InvalidChangeError, ReplayError
+from clusterconsensus.feature_levels import CODES_LEVEL
+from clusterconsensus.machine.base import REJECTED
+from clusterconsensus.machine.methods.guard import Guard, objection
 from clusterconsensus.machine.snapshots.attributes import METADATA_KEY
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.storage.files import RealFiles
 from tests.machine.defaults import CODEC, sent
-from tests.machine.deploys import LOG_ONLY, content, reopen
+from tests.machine.deploys import LOG_ONLY, content, form_cluster, reopen
+from tests.machine.helpers import NOW
 from tests.participant.helpers import STEADY, cluster, run
+from tests.support.patience import until
 
 SOURCE = """
 import collections, dataclasses, enum, typing
@@ -135,6 +141,79 @@ def test_logged_call_is_refused_if_a_code_has_moved(types, plain):
     assert not objection(old.Shop(), CODEC, *call)
     for _ in range(2):  # a refusal is not remembered as a pass
         assert "would be read as" in objection(new.Shop(), CODEC, *call)
+
+
+def logs_codes_after(kind, call, **context):
+    """Return whether a member logs the codes of ``take`` after it has applied a call."""
+    guard = Guard(kind(), bool)
+    data, signatures = call
+    context = msgspec.structs.replace(NOW, **{"level": CODES_LEVEL, "version": 1} | context)
+    with contextlib.suppress(InvalidChangeError):
+        guard.apply(CODEC.decode_change(data), context, signatures, verify=True)
+    return "take%" in dict(guard.signatures["take"])
+
+
+@pytest.mark.essential
+def test_codes_are_logged_until_the_log_and_all_later_snapshots_have_them():
+    old, new = editions("T = Enum('Plan', 'FREE PRO <¦MAX>')")
+
+    class Second(new.Shop, version=2):
+        pass
+
+    class Custom(new.Shop):
+        def snapshot(self):
+            return b""
+
+    call = sent(new.Shop(), ["take", [1], {}])
+    rejection = CODEC.encode_change([REJECTED, ["why"], {}]), call[1]
+    assert not logs_codes_after(new.Shop, call)
+    assert not logs_codes_after(Second, call, version=2)
+    assert logs_codes_after(Second, call)
+    assert logs_codes_after(Custom, call)
+    assert logs_codes_after(new.Shop, call, level=CODES_LEVEL - 1)
+    assert logs_codes_after(new.Shop, rejection)
+    assert logs_codes_after(new.Shop, sent(old.Shop(), ["take", [1], {}]))
+
+
+@pytest.mark.slow
+def test_log_has_the_members_of_an_enum_only_once(tmp_path):
+    app, _ = editions(INSERTED.replace("PRO", "PRO NEVER_PASSED"))
+
+    def count():
+        return sum(path.read_bytes().count(b"NEVER_PASSED") for path in tmp_path.glob("a/*.log"))
+
+    async def main():
+        async with cluster(tmp_path, settings=LOG_ONLY) as members:
+            await form_cluster(members, app)
+            before = count()  # in the initial state
+            for name in "abcabc":
+                await members[name].read(vars)
+                await members[name].call(app.Shop.take, app.T.PRO)
+            await members["a"].read(vars)
+            assert count() == before + 1
+
+    run(main())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_new_member_with_moved_codes_applies_no_later_call(tmp_path, caplog, has_snapshot):
+    old, new = editions(INSERTED)
+
+    async def main():
+        async with cluster(tmp_path, "a", state=old.Shop(), settings=LOG_ONLY) as members:
+            await members["a"].call(old.Shop.take, old.T.FREE)
+            if has_snapshot:
+                await members["a"].snapshot()
+            await members["a"].call(old.Shop.take, old.T.PRO)
+            shop = new.Shop()
+            await members.start("b", state=shop)
+            adding = asyncio.create_task(members["a"].add_participant(members.member("b")))
+            await until(lambda: "would be read as" in caplog.text)
+            adding.cancel()
+            assert shop.value is None
+
+    run(main())
 
 
 def test_values_get_other_names_in_two_deploys():

@@ -4,8 +4,9 @@ Some names are stored only as a *code*: an enum's member as its value, a named t
 position, a Struct as its tag, and a renamed field as its key. Inserting a member into an enum with
 ``auto()`` therefore changes the meaning of data, although no method has changed.
 
-So snapshots, the record of a member's program and logged calls have the ``CodeTable`` of each such
-type. Tables are compared within one attribute or method, where a renamed type can be recognized.
+So snapshots and the record of a member's program have the ``CodeTable`` of each such type, and a
+member logs it with its first calls of a method. Tables are compared within one attribute or method,
+where a renamed type can be recognized.
 """
 
 from __future__ import annotations
