@@ -23,10 +23,11 @@ from clusterconsensus.codec.unset import Unset
 
 NAME = b'"clusterconsensus.unset":'
 
-# No possessive quantifiers: Python 3.11 before 3.11.5 matches some of them wrongly.
+# No possessive quantifiers: Python 3.11 before 3.11.5 matches some of them wrongly. Instead, each
+# repetition of a group takes a whole run of characters, because it costs memory for backtracking.
 _STRING = rb'"[^"\\]*(?:\\.[^"\\]*)*"'
-_FIRST_KEY = re.compile(rb'(?:[^"{]|%s|\{\})*\{(%s):' % (_STRING, _STRING))
-_MEMBER = re.escape(NAME) + rb"(\[(?:[][0-9]|%s|,(?!%s:))*)" % (_STRING, _STRING)
+_FIRST_KEY = re.compile(rb'[^"{]*(?:(?:%s|\{\})[^"{]*)*\{(%s):' % (_STRING, _STRING))
+_MEMBER = re.escape(NAME) + rb"(\[[][0-9,]*(?:%s(?!:)[][0-9,]*)*)" % _STRING
 _FORMS = re.compile(rb"\{(?:%s|%s:\{%s\})," % (_MEMBER, _STRING, _MEMBER))
 
 
