@@ -5,6 +5,7 @@ from collections import deque
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, TypedDict
+from unittest.mock import Mock
 
 import attrs
 import msgspec
@@ -13,6 +14,7 @@ from pydantic import AliasChoices, BaseModel, ConfigDict, Field, RootModel, mode
 
 from clusterconsensus import ApplyError, InvalidChangeError, Machine, query
 from clusterconsensus.machine.base import method_of
+from clusterconsensus.machine.methods import spelling
 from clusterconsensus.machine.methods.queries import bind_query
 from tests.machine.defaults import logged, taking
 from tests.machine.helpers import NOW, through
@@ -143,6 +145,26 @@ def test_key_is_compared_with_the_typed_dict_of_its_own_parameter():
     for args in ([WRONG, {}], [{}, {}, WRONG]):
         with pytest.raises(InvalidChangeError, match="write 'wants_mail'"):
             bind_query(Pair(), ["take", args, {}])
+
+
+class AllOf(TypedDict, total=False):
+    parts: list["AnyOf"]
+    wants_mail: bool
+
+
+class AnyOf(TypedDict, total=False):
+    parts: list[AllOf]
+
+
+def test_typed_dicts_that_contain_each_other_are_searched_in_linear_time(monkeypatch):
+    checks = Mock(wraps=spelling._check_keys)
+    monkeypatch.setattr(spelling, "_check_keys", checks)
+    depth, rule = 10, WRONG
+    for _ in range(depth):
+        rule = {"parts": [rule]}
+    with pytest.raises(InvalidChangeError, match="write 'wants_mail'"):
+        received(AllOf, rule)
+    assert depth < checks.call_count <= 2 * (depth + 1)
 
 
 class Stage(Enum):

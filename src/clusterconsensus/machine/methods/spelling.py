@@ -51,7 +51,7 @@ def _check(method: Method, plain: Any, value: Any, typed: _TypedDicts) -> None:
             _check_keys(method, record, plain, value)
     for key, part, converted in _parts(plain, value):
         if type(part) in _NESTED:
-            inner = typed and [each for kind in records for each in _typed_dicts_of(kind, key)]
+            inner = _typed_dicts_of(key, *records) if typed and records else []
             _check(method, part, converted, inner or typed)  # a type variable names none
 
 
@@ -87,8 +87,10 @@ def _typed_dicts_of_method(method: Method) -> tuple[dict[int | str, _TypedDicts]
 
 
 @lru_cache(maxsize=1024)
-def _typed_dicts_of(kind: type, key: object) -> _TypedDicts:
-    return _typed_dicts(*(each.annotation for each in record_fields(kind) or () if each.key == key))
+def _typed_dicts_of(key: object, *records: type) -> _TypedDicts:
+    """Return those of a field of some record types, each only once."""
+    fields = (each for kind in records for each in record_fields(kind) or ())
+    return _typed_dicts(*(each.annotation for each in fields if each.key == key))
 
 
 def _typed_dicts(*annotations: Any) -> _TypedDicts:
