@@ -69,6 +69,7 @@ VALUES = [
     ({str(UUID(int=1)): NAMED}, dict[UUID, Patch]),
     ({Colour.RED: NAMED}, dict[Colour, Patch]),
     ({TOKYO: NAMED}, dict[datetime, Patch]),
+    ({(1, 2): NAMED, (2, 1): MOVED}, dict[tuple[int, int], Patch]),
     ({Patch(name="a"), Patch(town="b")}, set[Patch]),
 ]
 
@@ -97,3 +98,10 @@ def test_models_and_fields_that_the_reader_lacks_are_skipped():
     patch = Patch(name="a", town="b")
     restore_unset([patch], [(("gone", "city"), [(0,), (1,), (0, "gone")])])
     assert patch.model_fields_set == {"name"}
+
+
+@pytest.mark.parametrize("step", [0, "", "name", "[1]", '{"/name": [[]]}', "\ud800"])
+def test_step_that_names_no_member_of_a_set_is_skipped(step):
+    patch = Patch(name="a", town="b")
+    restore_unset({patch}, [(("city",), [(step,)])])
+    assert patch.model_fields_set == {"name", "city"}
