@@ -128,7 +128,9 @@ class Shops:
     """The members of one cluster. ``http`` and ``groups`` record requests and relayed groups."""
 
     def __init__(self, stack, folder, monkeypatch):
-        self.stack, self.folder, self.monkeypatch = stack, folder, monkeypatch
+        self.stack = stack
+        self.folder = folder
+        self.monkeypatch = monkeypatch
         self.ports = stack.enter_context(Ports())
         self.members = []
         """The master is the first."""
@@ -191,11 +193,13 @@ class Relay:
     """``edit`` may change what clients send. Responses pass only while ``is_open`` is set."""
 
     def __init__(self, target, edit):
-        self.target, self.edit = target, edit
+        self.target = target
+        self.edit = edit
         self.is_open = asyncio.Event()
         self.is_open.set()
         self.connections = 0
-        self.writers, self.tasks = [], []
+        self.writers = []
+        self.tasks = []
 
     async def serve(self, reader, writer):
         async def copy(source, sink, is_response):

@@ -12,7 +12,8 @@ HEADER = "clusterconsensus-release"
 
 
 def test_request_and_response_name_the_release(tmp_path, monkeypatch):
-    reported, check = [], HttpSender.check
+    reported = []
+    check = HttpSender.check
 
     def note_response(sender, address, endpoint, response, body):
         reported.append(response.headers[HEADER])

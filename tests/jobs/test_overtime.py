@@ -93,7 +93,8 @@ def test_late_job_succeeds_unless_it_has_seen_that_it_must_stop(
             if finishes:
                 work.queue.finish(entry, "done", "", revision=0)
 
-    tries, seen = [], []
+    tries = []
+    seen = []
     work.put("prices")
     with jobs:
         until(lambda: not work.queue.size())
@@ -107,7 +108,9 @@ def test_overdue_tick_excludes_later_ticks_of_all_runners(jobs, release, caplog)
         runs.append(release.is_set())
         release.wait(PATIENCE)
 
-    runs, other, clock = [], Jobs(jobs.store), []
+    runs = []
+    other = Jobs(jobs.store)
+    clock = []
     for each in (jobs, other):
         each.schedule("report", every=0.01, time_limit=LIMIT)(report)
     jobs.schedule("clock", every=0.01)(lambda: clock.append(1))

@@ -27,7 +27,9 @@ class Trial:
         self.has_faults, self.faults = True, 0
         self.acknowledged, self.never_again = {}, set()
         self.finals, self.tokens, self.problems = {}, {}, []
-        self.keys, self.asked_to_end, self.ended = {}, set(), set()
+        self.keys = {}
+        self.asked_to_end = set()
+        self.ended = set()
         self.runs = defaultdict(int)
         apply = cluster.apply
 
@@ -130,7 +132,8 @@ class Trial:
         """Return a task, or None if the call is refused because a cancelled task has its key."""
         unique = self.rng.choice([None, "a", "b"])
         task = work.using(unique=unique, delay=self.rng.choice([0, 0, 1]))
-        asked_before, ended_before = set(self.asked_to_end), set(self.ended)
+        asked_before = set(self.asked_to_end)
+        ended_before = set(self.ended)
         try:
             result = await task.enqueue(self.rng.choice(KINDS))
         except ConsensusError:
@@ -145,7 +148,8 @@ class Trial:
             assert self.keys[refusal[1]] == unique
             return None
         assert result.id not in asked_before, "a call was merged into a cancelled task"
-        self.acknowledged[result.id], self.keys[result.id] = result, unique
+        self.acknowledged[result.id] = result
+        self.keys[result.id] = unique
         return result
 
     async def call(self):

@@ -169,7 +169,8 @@ async def test_slow_start_shortens_only_the_overtime(cluster, monkeypatch, stops
     monkeypatch.setattr(execution, "steady_seconds", lambda: 100 + delay)
     monkeypatch.setattr(execution, "TimeLimit", limit := Mock())
     _, task = app(cluster, time_limit=8, stop_at_limit=stops)
-    steps, run = task.internals.execution(), TaskTry(NEW, 1, None, None, 100)
+    steps = task.internals.execution()
+    run = TaskTry(NEW, 1, None, None, 100)
     steps._call(run, print, steps._limit_of(run), is_async=False)
     assert (limit.call_args.args[0], limit.call_args.kwargs["overtime"]) == (8, overtime)
 

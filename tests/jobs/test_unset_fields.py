@@ -143,7 +143,8 @@ def test_discarded_task_keeps_no_key_of_its_arguments(store):
 
 
 def test_value_that_imitates_the_member_is_kept_or_refused():
-    values, rng = JsonValues(object, "readers"), random.Random(1)
+    values = JsonValues(object, "readers")
+    rng = random.Random(1)
     name = "clusterconsensus.unset"
 
     def anything(depth):
@@ -193,7 +194,8 @@ def test_previous_release_shares_tasks_queues_and_maps_without_a_loss(
     kind, tmp_path, tmp_path_factory
 ):
     with served(tmp_path) as (store, address), Site(tmp_path) as site:
-        jobs, sent = Jobs(store), kind(city="Oslo")
+        jobs = Jobs(store)
+        sent = kind(city="Oslo")
 
         @jobs.task(name="echo")
         def echo(patch: kind) -> kind:

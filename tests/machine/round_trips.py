@@ -21,7 +21,8 @@ def machine_with(parameter=Any, returns=Any, result=None):
 
 def receive(annotation, result, level=FEATURE_LEVEL):
     """Return a result as the caller receives it."""
-    machine, codec = machine_with(returns=annotation, result=result), MsgpackCodec()
+    machine = machine_with(returns=annotation, result=result)
+    codec = MsgpackCodec()
     method, change = call(machine, type(machine).take, (), {})
     found = machine.apply(change, Context(1, 0, 0.0, 1, level=level))
     return method.result(codec.decode_result(codec.encode_canonical_result(found)))

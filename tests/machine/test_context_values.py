@@ -168,6 +168,7 @@ def test_values_of_a_member_are_secret_and_survive_a_replay(tmp_path, kind):
 
 
 def test_salted_uuid_has_the_recorded_value_also_for_another_version():
-    salted, recorded = context(), "b90088de-cdd0-49a0-b373-dbafe210315c"
+    salted = context()
+    recorded = "b90088de-cdd0-49a0-b373-dbafe210315c"
     vars(salted)[SALT] = bytes(range(16))
     assert str(with_version(salted, 2).uuid()) == str(salted.uuid()) == recorded

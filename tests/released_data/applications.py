@@ -139,7 +139,8 @@ def run_beat(app):
 
     from clusterconsensus.celery.beat import Scheduler
 
-    sent, scheduler = threading.Event(), Scheduler(app)
+    sent = threading.Event()
+    scheduler = Scheduler(app)
     after_task_publish.connect(lambda **_: sent.set(), weak=False)
     until(lambda: (scheduler.tick(), sent.is_set())[1], seconds=SECONDS, pause=0.1)
     scheduler.close()
@@ -207,6 +208,7 @@ def main(action, order):
 if __name__ == "__main__":
     order = json.loads(sys.argv[2])
     if "time" in order:  # continue at the time of the recording
-        system_time, offset = time.time, order.pop("time") - time.time()
+        system_time = time.time
+        offset = order.pop("time") - time.time()
         time.time = lambda: system_time() + offset
     importlib.import_module(MODULE).main(sys.argv[1], order)  # tasks have this module's name

@@ -26,7 +26,8 @@ def _without_owner(member):
 
 
 def record(minor, scratch):
-    source, folder = unpack(COMMITS[minor], scratch), scratch / "data"
+    source = unpack(COMMITS[minor], scratch)
+    folder = scratch / "data"
     folder.mkdir()
     # This hides the installed entry points, whose modules the release may lack.
     (metadata := source / "clusterconsensus-0.dist-info").mkdir()

@@ -84,7 +84,8 @@ class Recorded:
     """The members of a recorded cluster, with this version."""
 
     def __init__(self, minor, kind, scratch):
-        self.minor, self.kind = minor, kind
+        self.minor = minor
+        self.kind = kind
         self.folder, self.expected = extract(minor, kind, scratch)
         self.addresses = self.expected["addresses"]
         self.world = World(minor)
@@ -101,13 +102,12 @@ class Recorded:
 
     def member(self, name):
         """Return a participant, and a function that reads its state."""
-        loop, options = self.world.outside, {"cluster": "shop"}
+        loop = self.world.outside
+        options = {"cluster": "shop"}
         if self.kind == "store":
-            state, content, options = (
-                StoreState(),
-                None,
-                {"cluster": "store", "codec": StoreCodec()},
-            )
+            state = StoreState()
+            content = None
+            options = {"cluster": "store", "codec": StoreCodec()}
         else:
             state, content = states.state_of(self.kind, self.minor)
         if hasattr(state, "charged"):

@@ -26,7 +26,9 @@ HOUR = 3600
 
 class Cluster:
     def __init__(self, folder, kind, minor, ports):
-        self.folder, self.kind, self.minor = folder / kind, kind, minor
+        self.folder = folder / kind
+        self.kind = kind
+        self.minor = minor
         self.addresses = {name: ports.take() for name in "abc"}
         self.expected = {"addresses": self.addresses}
         self.members = {}
@@ -121,7 +123,9 @@ async def fill_class(cluster):
         await cluster.snapshot()
     await cluster.stop("abc")
 
-    shop, charged, options = states.shop_class(minor), [], {}
+    shop = states.shop_class(minor)
+    charged = []
+    options = {}
     if minor >= 15:
         options["outbox_handlers"] = [clusterconsensus.OutboxHandler(shop.charged, charge)]
     member = await cluster.start(shop, **options)

@@ -227,7 +227,8 @@ def test_group_is_pending_until_its_last_outcome_and_completes_a_repetition() ->
 def test_each_request_of_a_failed_group_gets_the_error_for_its_number(end: str) -> None:
     async def main() -> None:
         carrier = Carrier()
-        requests, group = carrier.requests, GroupOfThree(carrier, timeout=1.0)
+        requests = carrier.requests
+        group = GroupOfThree(carrier, timeout=1.0)
         requests.on_tick(carrier.host.clock())
         assert not group.found
         if end == "executed":

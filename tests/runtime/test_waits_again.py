@@ -261,7 +261,8 @@ def make_schedule(is_small, seconds=0.0):
     host, follower = make_host(), Progress(1, 0)
     local = host.parts.replica.local
     local.build = follower.copy.build = Build(1)
-    follower.copy.program, follower.copy.matched_at = local.program, -100
+    follower.copy.program = local.program
+    follower.copy.matched_at = -100
     digester = MagicMock(was_small=is_small, whole_seconds=seconds, sample_seconds=0)
     digester.is_small.return_value = is_small
     rounds = schedule.Schedule(host, digester)

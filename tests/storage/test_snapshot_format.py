@@ -219,7 +219,8 @@ def test_wrong_chunk_order_with_valid_checksums_is_detected() -> None:
 
 @pytest.mark.essential
 def test_snapshot_of_a_higher_feature_level_is_refused_and_kept() -> None:
-    files, path = disk(), snapshot_path(PATH, 7)
+    files = disk()
+    path = snapshot_path(PATH, 7)
     newer = msgspec.structs.replace(head(7), level=FEATURE_LEVEL + 1)
     write_raw(files, path, b"".join(encode(newer, [], b"state")))
     with pytest.raises(WrongDirectoryError, match="install the newer release again"):

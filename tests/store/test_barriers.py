@@ -67,7 +67,8 @@ async def test_restarted_party_rejoins_its_round(cluster):
 @in_virtual_time
 async def test_party_that_joins_while_a_round_is_ended_keeps_the_others_waiting(cluster):
     store = cluster.process()
-    transaction, late = store.transaction, []
+    transaction = store.transaction
+    late = []
 
     async def after_a_join(compare, success, **options):
         if isinstance(success[0], Delete) and not late:

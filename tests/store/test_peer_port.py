@@ -20,7 +20,8 @@ class Empty(Machine):
 @pytest.fixture
 def listened(monkeypatch):
     """The addresses at which the transports have listened."""
-    addresses, listen = [], incoming.listen
+    addresses = []
+    listen = incoming.listen
 
     async def recording(loop, address, backlog):
         addresses.append(address)

@@ -31,7 +31,9 @@ async def restarted(tmp_path, monkeypatch):
 
     async with opened(0) as store:
         await store.put("key", "value", ttl=600)
-    due, wait, waits = Leases.due, RestartGate.wait, []
+    due = Leases.due
+    wait = RestartGate.wait
+    waits = []
     monkeypatch.setattr("clusterconsensus.store.member.restart_gate.MAX_WAIT_SECONDS", 60)
     monkeypatch.setattr(Leases, "due", lambda *given: due(*given) if waits[1:] else iter(()))
     monkeypatch.setattr(RestartGate, "wait", lambda *given: waits.append(1) or wait(*given))
@@ -57,7 +59,8 @@ def test_etcd_port(tmp_path, monkeypatch):
 @pytest.mark.parametrize("call", ["get", "delete"])
 def test_line(tmp_path, monkeypatch, call):
     async def main():
-        send, sent = LineServer._send, []
+        send = LineServer._send
+        sent = []
         monkeypatch.setattr(LineServer, "_send", lambda *given: sent.append(1) or send(*given))
         async with (
             restarted(tmp_path, monkeypatch) as store,

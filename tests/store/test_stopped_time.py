@@ -79,7 +79,8 @@ async def test_first_read_after_a_stop_finds_only_the_keys_with_time_left(
 @pytest.mark.parametrize("is_client", [False, True])
 @simulated
 async def test_counter_of_a_script_that_runs_only_briefly_resets_in_time(rig, is_client):
-    stores, sums = await rig.cluster("a"), []
+    stores = await rig.cluster("a")
+    sums = []
     for _ in range(7):
         store = await rig.client() if is_client else stores[0]
         sums.append(await store.counter("runs", ttl=50).add())

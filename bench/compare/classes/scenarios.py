@@ -19,7 +19,8 @@ SECONDS = 3.0
 QUICK_SECONDS = 0.3
 CALLS_SECONDS = 0.8
 """The duration of one measurement: in the stage ``classes``, in a quick run, in ``class_calls``."""
-BASELINE, BASELINE_COMMIT = "0.16.0", "87848b79"
+BASELINE = "0.16.0"
+BASELINE_COMMIT = "87848b79"
 TURN_TIMEOUT_SECONDS = 300.0
 UNITS = {
     "write": "ms",

@@ -36,7 +36,7 @@ class ClientTarget(msgspec.Struct):
 
 
 Target = ClientTarget | str
-"""What another process needs to call a system. A string is the URL of PostgreSQL."""
+"""The connection details of a system, for another process. A string is the URL of PostgreSQL."""
 
 
 class Host:

@@ -84,7 +84,8 @@ def _measure_loads(figures: Figures, member: Member, case: str, seconds: float) 
 
 
 def _measure_starts(figures: Figures, member: Member, *, quick: bool) -> None:
-    start, rebuild = "disk_crash.start after a kill", "disk_crash.rebuild after a kill"
+    start = "disk_crash.start after a kill"
+    rebuild = "disk_crash.rebuild after a kill"
     start_seconds = statistics.median(member.kill_and_start() for _ in range(STARTS))
     figures.add(start, start_seconds, "s")
     figures.add("disk_crash.memory of that start", member.run(Command("peak_memory")), "MiB")

@@ -78,7 +78,8 @@ class ClusterView:
         now = monotonic()
         self._stream_seconds += min(now - self._received_at, STATUS_SECONDS)
         self._received_at = now
-        member.last_contact_at, member.heard_at = now, self._stream_seconds
+        member.last_contact_at = now
+        member.heard_at = self._stream_seconds
         if event == "history":
             member.fields = data["fields"]
             for row in data["rows"]:

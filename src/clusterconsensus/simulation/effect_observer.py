@@ -97,7 +97,8 @@ class EffectObserver:
         self, recorder: Recorder, incarnation: MemberIncarnation, found: Sequence[Effect]
     ) -> None:
         """Record the log changes of one driver iteration for the report."""
-        now, machine_id = self.cluster.world.now, incarnation.id
+        now = self.cluster.world.now
+        machine_id = incarnation.id
         for effect in found:
             if isinstance(effect, effects.Apply):
                 recorder.mark(now, machine_id, "commit", f"{effect.seq} is committed")

@@ -99,7 +99,8 @@ class UpgradingLink(Line):
         request = {name.lower(): value for name, value in headers.items()}
 
         async def serve(participant: Participant[Any]) -> None:
-            handler, lost = self.handler_of(machine, participant), asyncio.Event()
+            handler = self.handler_of(machine, participant)
+            lost = asyncio.Event()
             try:
                 reply = await respond(
                     handler, endpoint, request | {"connection": "upgrade"}, b"", Caller()

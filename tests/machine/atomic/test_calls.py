@@ -225,7 +225,8 @@ def test_query_and_other_threads_see_plain_dicts():
 
 
 def test_copy_is_complete_if_another_threads_call_ends_while_it_is_made():
-    has_begun, may_end = threading.Event(), threading.Event()
+    has_begun = threading.Event()
+    may_end = threading.Event()
 
     class EndsCall:
         def __getstate__(self):

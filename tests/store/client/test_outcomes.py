@@ -23,7 +23,8 @@ EXPIRED = errors.SessionExpiredError("gone", refusal=errors.NotAppliedError("gon
 
 class Response:
     def __init__(self, outcome):
-        self.outcome, self.status = outcome, 200
+        self.outcome = outcome
+        self.status = 200
         self.headers = {"clusterconsensus-cluster": "id;9;1.0;0"}
 
     async def read(self):

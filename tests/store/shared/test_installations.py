@@ -170,7 +170,8 @@ def test_link_to_the_current_release_does_not_hide_a_deploy(host):
 
 def test_upgrade_restarts_the_member_once(host, tmp_path_factory):
     running = host.start(PYTHONPATH=str(unpacked(PREVIOUS.commit, tmp_path_factory)))
-    pid, arriving = member_pid(host.directory), host.start()
+    pid = member_pid(host.directory)
+    arriving = host.start()
     assert (add(running), add(arriving)) == (1, 2)
     assert member_pid(host.directory) == pid
     stop(running)

@@ -61,7 +61,8 @@ class Host:
 
     async def call_repeatedly(self):
         while not self.is_paused:
-            source, target = self.rng.randrange(ACCOUNTS), self.rng.randrange(ACCOUNTS + 5)
+            source = self.rng.randrange(ACCOUNTS)
+            target = self.rng.randrange(ACCOUNTS + 5)
             with contextlib.suppress(ConsensusError):
                 try:
                     await self.member.call(self.kind.transfer, source, target)

@@ -88,7 +88,8 @@ def test_late_rollback_of_one_member_does_not_lower_the_level(tmp_path, released
 def test_upgrade_under_load_with_a_rollback_keeps_every_id_and_value(tmp_path, released, kind):
     async def story(group):
         await start_released(group, kind)
-        expected, values = {}, itertools.count(1)
+        expected = {}
+        values = itertools.count(1)
         in_use = {name: asyncio.Lock() for name in "abc"}
         batches = dict.fromkeys("abc", 0)
 

@@ -32,7 +32,8 @@ def count_message(number):
 
 
 def work(number):
-    task, message = count_task.enqueue(number), count_message.delay(number)
+    task = count_task.enqueue(number)
+    message = count_message.delay(number)
     with store.lock("rounds"):
         store.put("rounds", str(int(store.get("rounds") or 0) + 1))
     store.put(f"expiring/{number}", "x", ttl=1)

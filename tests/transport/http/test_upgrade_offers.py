@@ -85,7 +85,8 @@ def test_body_above_the_limit_is_refused_despite_an_offer(is_chunked):
     [[(b"content-length", b"2")], [(b"transfer-encoding", b"chunked"), (b"upgrade", b"h2c")]],
 )
 def test_body_that_another_server_has_dropped_is_no_empty_request(headers):
-    handler, sent = Scripted(), []
+    handler = Scripted()
+    sent = []
 
     async def receive():
         return {"type": "http.request", "body": b""}

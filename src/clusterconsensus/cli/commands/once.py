@@ -57,7 +57,8 @@ async def _misses_local_tick(store: StoreClient, options: argparse.Namespace, no
         return False
     rule = timetable(None, options.cron, None)
     tolerance = rule.shortest_period() / 10  # for the differences between the hosts' clocks
-    since, until = now - MAX_START_DELAY_SECONDS, now + min(tolerance, EARLY_SECONDS)
+    since = now - MAX_START_DELAY_SECONDS
+    until = now + min(tolerance, EARLY_SECONDS)
     shifted_tick = rule.latest(since + offset, until + offset)
     if shifted_tick is None or (tick := shifted_tick - offset) == rule.latest(since, until):
         return False

@@ -346,7 +346,8 @@ class TaskExecution(Execution[_Call]):
         if inspect.iscoroutine(value):  # from a decorator that hides an async function
             value.close()
             raise TypeError(f"task {definition.name!r} returned a coroutine instead of awaiting it")
-        stored, refusal = None, ""
+        stored = None
+        refusal = ""
         if run.record.result_ttl:
             stored, refusal = definition.signature.result.dump_with_refusal(value)
         end_with_finish(run.entry)

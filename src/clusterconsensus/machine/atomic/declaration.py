@@ -1,4 +1,4 @@
-"""What snapshots and logged calls record of an atomic class, so that all members agree.
+"""The declaration of an atomic class in snapshots and logged calls, so that all members agree.
 
 The same call can end differently with and without an undo, or with a table and with a dict.
 """

@@ -1,4 +1,4 @@
-"""What a call sees of an attribute that is annotated as ``Table``. The state holds a plain dict.
+"""A call's view of an attribute that is annotated as ``Table``. The state holds a plain dict.
 
 The view is no subclass of ``dict``, so code that would bypass its methods fails with ``TypeError``.
 """

@@ -95,7 +95,8 @@ class ExpiryActors(RecipeActors):
                     (self._on_deleted if event.deleted else self._on_written)(event.kv)
         for id in self.reference.state().leases:
             self._absent_at.setdefault(id, self._checked_at)
-        self._checked_at, self._term = self.now, self._current_term()
+        self._checked_at = self.now
+        self._term = self._current_term()
         for key, lifetime in self._lifetimes.items() if self.clocks_agree else ():
             # A new master that has restarted may count the TTL once more.
             if any(self.is_overdue(each, lifetime.latest, TTL_SECONDS) for each in self.processes):
