@@ -22,6 +22,7 @@ from tests.support.patience import until
 
 INSERTED = "T = Enum('Plan', 'FREE <¦STARTER> PRO')"
 SWAPPED = "class T(NamedTuple):\n <payer¦payee>: str\n <payee¦payer>: str"
+RENAMED = "E = Enum('<Plan¦Tier>', 'FREE <¦STARTER> PRO')\n"
 TAGGED = "class A(msgspec.Struct, tag={}): pass\nclass {}(msgspec.Struct, tag={}): pass\n"
 MOVED = [
     INSERTED,
@@ -32,6 +33,10 @@ MOVED = [
     "T = Enum('<Plan¦Tier>', 'FREE <¦STARTER> PRO <OLD¦>')",
     "T = Enum('Plan', 'FREE <¦STARTER> PRO', module='<a¦b>')",
     "T = pydantic.RootModel[Literal[Enum('Plan', 'FREE <¦STARTER> PRO').PRO]]",
+    RENAMED + "class T(msgspec.Struct):\n plan: list[E]\n <old¦new>: E | None = None",
+    RENAMED + "class T(NamedTuple):\n <plan¦tier>: E",
+    RENAMED + "class T(msgspec.Struct):\n plan: <tuple[E]¦NamedTuple('One', [('tier', E)])>",
+    RENAMED + "T = tuple[E, dataclasses.make_dataclass('Row', [('<old¦new>', E)])]",
     SWAPPED,
     "T = NamedTuple('<Line¦Row>', [('cents', int), <¦('tax', int),> ('rebate', int)])",
     "T = collections.namedtuple('Line', 'cents <tax¦> rebate')",
@@ -51,6 +56,9 @@ HARMLESS = [
     "T = tuple[Enum('Status', 'OPEN DONE', module='a'), <int¦Enum('Status', 'NEW OPEN DONE')>]",
     "class T(NamedTuple):\n cents: int\n <discount¦rebate>: int\n <¦tax: int = 0>",
     "class T(collections.namedtuple('Point', 'x y')):\n y: int",
+    "class T(collections.namedtuple('Point', 'x y')):\n <¦x: int>\n y: int",
+    "class T(collections.namedtuple('Point', 'x y z')):\n z: int\n <¦x: int>",
+    RENAMED + "class T(msgspec.Struct):\n <plan¦tier>: E | None = None",
     "Line = dataclasses.make_dataclass('Line', [('x', int), ('y', int)])\n"
     "T = tuple[Line, <int¦NamedTuple('Line', [('y', int), ('x', int)])>]",
     TAGGED.format(1, "<B¦C>", 2) + "T = A | <B¦C>",
@@ -70,6 +78,30 @@ def test_snapshot_is_refused_if_a_code_has_moved(types):
 def test_edit_that_moves_no_code_is_accepted(types):
     old, new = editions(types)
     assert loaded(new, old.Shop().snapshot()).value is None
+
+
+@pytest.mark.parametrize(
+    ("types", "plain"),
+    [
+        ("class T(collections.namedtuple('Point', 'x y')):\n <¦x: int>\n y: int", [1, 2]),
+        (RENAMED + "class T(msgspec.Struct):\n <plan¦tier>: E | None = None", {}),
+    ],
+)
+def test_calls_and_values_survive_an_edit_that_moves_no_code(types, plain):
+    old, new = editions(types)
+    assert not objection(new.Shop(), CODEC, *sent(old.Shop(), ["take", [plain], {}]))
+    shop = old.Shop()
+    shop.apply(["take", [plain], {}], NOW)
+    assert loaded(new, shop.snapshot()).value == msgspec.convert(plain, new.T)
+
+
+def test_enum_of_a_parameter_is_replaced_by_a_similar_one_in_two_deploys():
+    old, new = editions(RENAMED + "T = E", annotation="Any")
+    between, _ = editions("T = None", annotation="Any")
+    snapshot = old.Shop().snapshot()
+    with pytest.raises(TypeError, match="If Tier is not Plan renamed, remove Plan in one deploy"):
+        loaded(new, snapshot)
+    assert loaded(new, loaded(between, snapshot).snapshot()).value is None
 
 
 @pytest.mark.parametrize("annotation", ["dict[T, int]", "list[Box]", "Model", "set[tuple[int, T]]"])
@@ -183,8 +215,9 @@ def test_values_get_other_names_in_two_deploys():
     assert loaded(right, loaded(between, shop.snapshot()).snapshot()).value is right.T.PRO
 
 
-def test_named_tuples_in_data_without_tables_are_checked():
-    old, new = editions(SWAPPED)
+@pytest.mark.parametrize("base", ["NamedTuple", "collections.namedtuple('T', '{}')"])
+def test_named_tuples_in_data_without_tables_are_checked(base):
+    old, new = editions(SWAPPED.replace("NamedTuple", base.format("<payer payee¦payee payer>")))
     snapshot = msgspec.msgpack.decode(old.Shop().snapshot())
     snapshot[METADATA_KEY] = {"value": snapshot[METADATA_KEY]["value"] | {"codes": []}}
     with pytest.raises(TypeError, match=r"T\.payer would be read as payee"):

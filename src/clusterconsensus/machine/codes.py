@@ -20,8 +20,9 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from clusterconsensus.codec.records import is_array_like, tag_of
+from clusterconsensus.codec.records import is_array_like, is_root_model, tag_of
 from clusterconsensus.machine.fields import (
+    Field,
     Records,
     encode_default,
     record_fields,
@@ -40,6 +41,9 @@ _PROBLEMS = {
     "tags": "some Structs have other tags, so {old} would be read as {new}. Give each Struct its "
     "previous tag",
 }
+_IF_UNRELATED = (
+    ". If {new} is not {old} renamed, remove {old} in one deploy, and add {new} in the next"
+)
 _MANUAL = "docs/classes/changing.md#enums-and-named-tuples"
 
 
@@ -51,6 +55,8 @@ class CodeTable(msgspec.Struct, frozen=True, array_like=True):
     name: str
     codes: dict[str, bytes]
     """The encoded code of each name, without aliases, combined flags and unencodable values."""
+    places: tuple[str, ...] = ()
+    """The keys of the fields that have the type, or nothing if it also occurs without a key."""
 
     @property
     def can_shift(self) -> bool:
@@ -62,29 +68,41 @@ class Declared(NamedTuple):
     """A table of the running class."""
 
     table: CodeTable
-    enum: type[Enum] | None = None
+    kind: Any = None
+    fields: tuple[Field, ...] = ()
+    """The fields of all records in the same attribute or method."""
     recorded_fields: tuple[str, ...] = ()
     """A named tuple's fields in ``records_in``, which omits unannotated ones, and namesakes."""
 
     def names_of(self, code: bytes) -> list[str]:
         """Return what a code is read as. The list is empty if it cannot be read."""
         names = [name for name, own in self.table.codes.items() if own == code]
-        if self.enum is not None and not names:  # a flag, or ``_missing_``, accepts further values
+        # A flag, or ``_missing_``, accepts further values.
+        if self.table.family == "enum" and not names:
             with suppress(Exception):
-                member = self.enum(msgspec.msgpack.decode(code))
+                member = self.kind(msgspec.msgpack.decode(code))
                 return [member.name or repr(member)]
         return names
+
+    def could_read(self, old: CodeTable) -> bool:
+        """Return whether the type occurs in any place where ``old`` did."""
+        same = [field.annotation for field in self.fields if field.key in old.places]
+        return not old.places or self.kind in _kinds_in(*same, *record_types_in(*same))
 
 
 def declared_in(*annotations: Any) -> list[Declared]:
     """Return the tables of the types in some annotations, also in records or in a ``Literal``."""
-    found = types_in(*annotations, *record_types_in(*annotations), with_bounds=True)
-    kinds = dict.fromkeys(each if isinstance(each, type) else type(each) for each in found)
+    record_types = record_types_in(*annotations)
+    kinds = _kinds_in(*annotations, *record_types)
     records = records_in(GenericAlias(tuple, annotations))
+    fields = tuple(field for kind in record_types for field in record_fields(kind) or ())
+    places = _places(annotations, record_types)
     declared = [
-        each._replace(recorded_fields=tuple(records.get(kind.__name__, ())))
-        if each.table.family == "tuple"
-        else each
+        each._replace(
+            table=msgspec.structs.replace(each.table, places=places.get(kind, ())),
+            fields=fields,
+            recorded_fields=tuple(records.get(kind.__name__, ())),
+        )
         for kind in kinds
         for each in _declared_by(kind)
     ]
@@ -92,6 +110,28 @@ def declared_in(*annotations: Any) -> list[Declared]:
         kind.__qualname__: encode_default(tag) for kind in kinds for tag in tag_of(kind).values()
     }
     return [*declared, Declared(CodeTable("tags", "", "", tags))] if len(tags) > 1 else declared
+
+
+def _kinds_in(*annotations: Any, with_fields: bool = True) -> dict[type, None]:
+    """Return the classes in some annotations, as an ordered set."""
+    found = types_in(*annotations, with_bounds=True, with_fields=with_fields)
+    return dict.fromkeys(each if isinstance(each, type) else type(each) for each in found)
+
+
+def _places(
+    annotations: Iterable[Any], record_types: Iterable[type]
+) -> dict[type, tuple[str, ...]]:
+    """Return ``CodeTable.places`` for each class that has any."""
+    keys: dict[type, set[str]] = {}
+    without_key = [*annotations]
+    for record in record_types:
+        for field in record_fields(record) or ():
+            if issubclass(record, tuple) or is_array_like(record) or is_root_model(record):
+                without_key.append(field.annotation)
+            for kind in _kinds_in(field.annotation, with_fields=False):
+                keys.setdefault(kind, set()).add(field.key)
+    elsewhere = _kinds_in(*without_key, with_fields=False)
+    return {kind: tuple(sorted(keys[kind])) for kind in keys if kind not in elsewhere}
 
 
 @lru_cache(maxsize=1024)
@@ -103,11 +143,11 @@ def _declared_by(kind: Any) -> list[Declared]:
         codes = {name: code for name, code in values.items() if code}
         return [Declared(CodeTable("enum", *place, codes), kind)]
     if issubclass(kind, tuple) and hasattr(kind, "_fields"):
-        return [Declared(CodeTable("tuple", *place, _positions(kind._fields)))]
+        return [Declared(CodeTable("tuple", *place, _positions(kind._fields)), kind)]
     fields = record_fields(kind) or ()
     if any(field.key != field.name for field in fields) and not is_array_like(kind):
         keys = {field.name: encode_default(field.key) for field in fields}
-        return [Declared(CodeTable("keys", *place, keys))]
+        return [Declared(CodeTable("keys", *place, keys), kind)]
     return []
 
 
@@ -140,9 +180,12 @@ def check_codes(saved: Collection[CodeTable], declared: Collection[Declared]) ->
     saved_types = {_identity(table) for table in saved}
     added = [each for each in declared if _identity(each.table) not in saved_types]
     for old in saved:
-        problems = [next(_problems(old, each), "") for each in _successors(old, declared, added)]
+        successors = _successors(old, declared, added)
+        problems = [next(_problems(old, each), "") for each in successors]
         if problems and all(problems):
-            raise TypeError(f"{problems[0]} (see {_MANUAL})")
+            name = successors[0].table.name
+            remedy = "" if name == old.name else _IF_UNRELATED.format(old=old.name, new=name)
+            raise TypeError(f"{problems[0]}{remedy} (see {_MANUAL})")
 
 
 def check_each(
@@ -159,9 +202,19 @@ def check_positions(records: Records, declared: Collection[Declared]) -> None:
     This covers the data of releases up to 0.16.0, which has no tables.
     """
     for each in declared:
-        fields = records.get(each.table.name.rpartition(".")[2])
-        if fields and each.recorded_fields not in ((), tuple(fields)):
+        fields = records.get(each.table.name.rpartition(".")[2], {})
+        has_changed = fields and each.recorded_fields not in ((), tuple(fields))
+        if has_changed and each.table.family == "tuple" and _lists_all(each.kind, fields):
             check_codes([msgspec.structs.replace(each.table, codes=_positions(fields))], [each])
+
+
+def _lists_all(kind: Any, annotated: Collection[str]) -> bool:
+    """Return whether the fields that a version of a named tuple has annotated were all it had.
+
+    A ``NamedTuple`` annotates all its fields, but a subclass of ``namedtuple`` need not.
+    """
+    base = next(each for each in kind.__mro__ if "_fields" in vars(each))
+    return bool(record_fields(base)) or len(annotated) >= len(kind._fields)
 
 
 def _identity(table: CodeTable) -> tuple[str, str, str]:
@@ -174,10 +227,11 @@ def _successors(
     """Return the types that ``old`` may have become, also in another module or by another name."""
     candidates = [each for each in added if each.table.family == old.family]
     names = old.codes.keys()
+    similar = [each for each in candidates if 2 * len(names & each.table.codes) >= len(names)]
     return (
         [each for each in declared if _identity(each.table) == _identity(old)]
         or [each for each in candidates if each.table.name == old.name]
-        or [each for each in candidates if 2 * len(names & each.table.codes) >= len(names)]
+        or [each for each in similar if each.could_read(old)]
     )
 
 
