@@ -4,7 +4,7 @@ import pickle
 from collections import deque
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, TypedDict
+from typing import Annotated, Any, Generic, NamedTuple, NewType, NotRequired, TypedDict, TypeVar
 from unittest.mock import Mock
 
 import attrs
@@ -18,6 +18,8 @@ from clusterconsensus.machine.methods import spelling
 from clusterconsensus.machine.methods.queries import bind_query
 from tests.machine.defaults import logged, taking
 from tests.machine.helpers import NOW, through
+
+ItemT = TypeVar("ItemT")
 
 
 @dataclass(frozen=True)
@@ -66,6 +68,26 @@ class Both(TypedDict, total=False):
     named_only: Named
 
 
+class Tree(TypedDict, total=False):
+    name: str
+    typed: Typed
+    trees: NotRequired[list["Tree"] | None]
+
+
+class Page(TypedDict, Generic[ItemT]):
+    items: list[ItemT]
+
+
+class Slot(NamedTuple):
+    named: Named
+    typed: Typed
+
+
+class Counted(TypedDict):
+    count: int
+    wants_mail: NotRequired[bool]
+
+
 class Open(BaseModel):
     model_config = ConfigDict(extra="allow")
     wants_mail: bool = True
@@ -105,6 +127,14 @@ def received(annotation, plain):
         (Typed, WRONG),
         (Typed, {"other": 1, "customer": WRONG}),
         (Both, {"typed": WRONG}),
+        (tuple[Named, Typed], [{}, WRONG]),
+        (tuple[Typed, ...], [{}, {}, WRONG]),
+        (dict[str, list[Annotated[NewType("Alias", Typed), "note"] | None]], {"a": [WRONG]}),
+        (Tree, {"trees": [{"typed": WRONG}]}),
+        (Page[Typed], {"items": [WRONG]}),
+        (Page[list[Typed]], {"items": [[WRONG]]}),
+        (Slot, [{}, WRONG]),
+        (RootModel[list[Customer]], [WRONG]),
         (Row, ["Row", WRONG]),
         (RootModel[list[Model]], [{}, WRONG]),
         (tuple[int, Customer | None], [1, WRONG]),
@@ -128,6 +158,12 @@ def test_key_that_was_meant_for_an_omitted_field_is_refused(annotation, plain):
         (Renaming, {**WRONG, "customer": WRONG}),
         (tuple[Typed, dict[str, Any]], [{}, WRONG]),
         (Both, {"named_only": WRONG}),
+        (tuple[Typed, Named], [{}, WRONG]),
+        (list[Tree], [WRONG]),
+        (Slot, [WRONG, {}]),
+        (tuple[Page[Named], Counted], [{"items": [WRONG]}, {"count": 1}]),
+        (Tree, {"trees": [WRONG]}),
+        (list[Named | list[Typed]], [WRONG]),
     ],
 )
 def test_other_unknown_keys_are_accepted(annotation, plain):

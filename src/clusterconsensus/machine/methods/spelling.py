@@ -8,94 +8,73 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import repeat
-from typing import Any, is_typeddict
+from itertools import count, repeat
+from typing import Any
 
 from clusterconsensus.codec.nesting import SETS
 from clusterconsensus.codec.records import is_array_like, is_model, is_root_model, tag_of, values_of
-from clusterconsensus.machine.fields import Field, encode_default, record_fields, record_types_in
+from clusterconsensus.machine.fields import Field, encode_default, record_fields
+from clusterconsensus.machine.methods import typed_dicts
 from clusterconsensus.machine.methods.method import Arguments, Method
+from clusterconsensus.machine.methods.typed_dicts import Choices
 
 _SEPARATORS = str.maketrans("", "", "_-. ")
 _NESTED = frozenset({dict, list})
-
-_TypedDicts = list[tuple[type, set[str]]]
-"""The ``TypedDict`` classes that a value or its parts may have, each with its keys."""
 
 
 def check_spelling(
     method: Method, args: Sequence[object], named: Mapping[str, object], bound: Arguments
 ) -> None:
     """Raise ``TypeError`` if the conversion of a call to ``bound`` has lost such a key."""
-    by_step, of_all = _typed_dicts_of_method(method)
     for step, value in method.given_values(args, named, bound).items():
         plain = args[step] if isinstance(step, int) else named[step]
-        _check(method, plain, value, by_step.get(step, of_all))
+        if type(plain) in _NESTED:
+            _check(method, plain, value, typed_dicts.of_argument(method, step))
 
 
-def _check(method: Method, plain: Any, value: Any, typed: _TypedDicts) -> None:
-    """Check a value and its parts, given the data from which it was converted."""
+def _check(method: Method, plain: Any, value: Any, choices: Choices) -> None:
+    """Check a value and its parts, given the dict or list from which it was converted."""
     kind: type = type(value)
-    if value is plain or type(plain) not in _NESTED:
+    if value is plain:
         return
-    if is_root_model(kind):
-        _check(method, plain, value.root, typed)
-        return
-    records: list[type] = []
     if type(plain) is dict:
-        known_keys, _ = _spellings(kind)
+        known_keys = value.keys() if kind is dict else _spellings(kind)[0]
         if plain.keys() <= known_keys and _NESTED.isdisjoint(map(type, plain.values())):
             return  # the usual record: it has no unknown key, and no part that could have one
-        records = _records_of(value, typed)
-        for record in records:
-            _check_keys(method, record, plain, value)
-    for key, part, converted in _parts(plain, value):
+    if is_root_model(kind):
+        _check(method, plain, value.root, choices and typed_dicts.of_field(kind, "root"))
+        return
+    records = typed_dicts.fitting(method, choices, value) if kind is dict else [kind]
+    for record in records if type(plain) is dict else ():
+        _check_keys(method, record, plain, value)
+    common, by_index = typed_dicts.of_items(choices, value)
+    for step, part, converted in _parts(plain, value):
         if type(part) in _NESTED:
-            inner = _typed_dicts_of(key, *records) if typed and records else []
-            _check(method, part, converted, inner or typed)  # a type variable names none
+            inner = choices and common + by_index.get(step, [])
+            for record in records if choices and type(step) is str else ():
+                inner += typed_dicts.of_field(record, step)
+            _check(method, part, converted, inner)
 
 
 def _parts(plain: Any, value: Any) -> Iterable[tuple[object, object, object]]:
-    """Return each part of plain data with its key, if any, and the value that it has become."""
+    """Return each part of plain data with its key or index, and the value that it has become."""
     kind: type = type(value)
     if type(plain) is list:
         if is_array_like(kind):
-            return zip(repeat(None), plain[len(tag_of(kind)) :], values_of(value).values())
+            fields = values_of(value)
+            return zip(fields, plain[len(tag_of(kind)) :], fields.values(), strict=False)
         if isinstance(value, SETS):  # it has no order, so one member stands for all
             return zip(repeat(None), plain, repeat(next(iter(value), None)))
-        return zip(repeat(None), plain, value) if isinstance(value, list | tuple | deque) else ()
+        steps = getattr(kind, "_fields", None) or count()
+        return (
+            zip(steps, plain, value, strict=False)
+            if isinstance(value, list | tuple | deque)
+            else ()
+        )
     parts = value if isinstance(value, dict) else values_of(value)
     if isinstance(value, dict) and len(value) == len(plain) and value.keys() != plain.keys():
         return zip(repeat(None), plain.values(), value.values())  # the keys were converted
     return [(key, part, parts[key]) for key, part in plain.items() if key in parts]
-
-
-def _records_of(value: object, typed: _TypedDicts) -> list[type]:
-    """Return the record types that a value may have. A ``TypedDict`` leaves only its keys."""
-    if type(value) is not dict:
-        return [type(value)]
-    return [kind for kind, keys in typed if value.keys() <= keys]
-
-
-@lru_cache(maxsize=1024)
-def _typed_dicts_of_method(method: Method) -> tuple[dict[int | str, _TypedDicts], _TypedDicts]:
-    """Return those of each parameter, by name and by index, and those of all parameters."""
-    names: dict[int | str, str] = {name: name for name in method.annotations}
-    names.update(enumerate(method.signature.positional))
-    by_step = {step: _typed_dicts(method.annotations.get(name)) for step, name in names.items()}
-    return by_step, _typed_dicts(*method.annotations.values())
-
-
-@lru_cache(maxsize=1024)
-def _typed_dicts_of(key: object, *records: type) -> _TypedDicts:
-    """Return those of a field of some record types, each only once."""
-    fields = (each for kind in records for each in record_fields(kind) or ())
-    return _typed_dicts(*(each.annotation for each in fields if each.key == key))
-
-
-def _typed_dicts(*annotations: Any) -> _TypedDicts:
-    kinds = filter(is_typeddict, record_types_in(*annotations))
-    return [(kind, {field.key for field in record_fields(kind) or ()}) for kind in kinds]
 
 
 def _check_keys(method: Method, kind: type, plain: dict[Any, Any], value: Any) -> None:
