@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Literal
@@ -107,8 +107,7 @@ def _add_models(value: Any, path: Path, found: list[tuple[Path, Any]]) -> None:
             _add_models(part, (*path, step), found)
 
 
-@lru_cache(maxsize=1024)
-def _kind_of(kind: type) -> _Kind:
+def _classify(kind: type) -> _Kind:
     if is_model(kind):
         return "root" if is_root_model(kind) else "model"
     if is_record(kind):
@@ -118,6 +117,9 @@ def _kind_of(kind: type) -> _Kind:
     if issubclass(kind, SETS):
         return "set"
     return "sequence" if issubclass(kind, list | tuple | deque) else "scalar"
+
+
+_kind_of: Callable[[type], _Kind] = lru_cache(maxsize=1024)(_classify)
 
 
 def _parts(value: Any, kind: _Kind) -> Iterable[tuple[str | int, object]]:

@@ -64,7 +64,8 @@ def of_items(choices: Choices, value: object) -> tuple[Choices, dict[object, Cho
     common = [each for each in choices if isinstance(each, TypeVar)]
     by_index: dict[object, Choices] = {}
     for each in choices:
-        kind, arguments = get_origin(each), get_args(each)
+        kind: Any = get_origin(each)
+        arguments = get_args(each)
         if kind is None or record_fields(kind) is not None or not issubclass(type(value), kind):
             continue
         if kind is tuple and ... not in arguments:
@@ -77,7 +78,7 @@ def of_items(choices: Choices, value: object) -> tuple[Choices, dict[object, Cho
 
 def fitting(method: Method, choices: Choices, value: dict[Any, Any]) -> list[type]:
     """Return the ``TypedDict`` classes that a dict may have. A type variable may stand for any."""
-    kinds = [get_origin(each) or each for each in choices]
+    kinds: list[Any] = [getattr(each, "__origin__", each) for each in choices]
     if TypeVar in map(type, kinds):
         kinds = _all_of(method)
     kinds = [kind for kind in kinds if is_typeddict(kind) and value.keys() <= _keys_of(kind)]
