@@ -12,11 +12,12 @@ from clusterconsensus import (
     DeniedError,
     InvalidChangeError,
     OutcomeUnknownError,
+    Participant,
     QueryError,
     sync,
 )
 from clusterconsensus.calls import Permission
-from clusterconsensus.client import Client, class_lines, failover
+from clusterconsensus.client import Client, class_lines, failover, line_dialer
 from clusterconsensus.client.submit_window import WINDOW
 from clusterconsensus.runtime import applier
 from clusterconsensus.runtime.clients import client_access
@@ -26,6 +27,7 @@ from clusterconsensus.transport import line_frames
 from clusterconsensus.transport.responder import Caller
 from clusterconsensus.transport.tls import CLIENT_NAME
 from tests.client.line_helpers import Patch, Shop, SoldOut, query_runs, with_shops
+from tests.participant.environments import variables
 from tests.participant.helpers import FAST, error_of
 from tests.support.patience import PATIENCE, until
 from tests.system.fuzz.line import Recorder
@@ -404,3 +406,28 @@ async def test_context_variable_that_a_default_sets_reaches_no_other_request(sho
     assert await client.call(trace, {}) != await client.call(trace, {})
     assert await client.read(Shop.current_trace) == ""
     assert not shops.http
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["async", "blocking"])
+@with_shops
+async def test_line_on_the_unix_socket_returns_after_a_restart_of_its_member(shops, form):
+    def send(verb, *arguments):
+        method = getattr(client, verb)
+        return method(*arguments) if form == "async" else asyncio.to_thread(method, *arguments)
+
+    shops.monkeypatch.setattr(line_dialer, "RECONNECT_SECONDS", 0.0)
+    with variables(cluster="shop", directory=shops.folder / "a"):  # the member has no client port
+        members = [Participant.from_env(Shop()) for _ in range(2)]
+        client = (Client if form == "async" else sync.Client).from_env(timeout=PATIENCE)
+    if form == "async":
+        await shops.stack.enter_async_context(client)
+    else:
+        shops.stack.push_async_callback(asyncio.to_thread, client.close)
+    for total, member in enumerate(members, 1):
+        async with member:
+            await shops.wait_for_line(lambda: send("call", Shop.describe, 0))
+            assert await send("call", Shop.add) == await send("read", Shop.sum) == total
+            assert isinstance(await error_of(send("call", Shop.refuse, "a")), SoldOut)
+            assert isinstance(await error_of(send("read", Shop.study, "bug")), QueryError)
+            assert (shops.http, shops.groups) == ([], [1, 1])
