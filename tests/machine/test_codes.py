@@ -37,6 +37,9 @@ MOVED = [
     RENAMED + "class T(NamedTuple):\n <plan¦tier>: E",
     RENAMED + "class T(msgspec.Struct):\n plan: <tuple[E]¦NamedTuple('One', [('tier', E)])>",
     RENAMED + "T = tuple[E, dataclasses.make_dataclass('Row', [('<old¦new>', E)])]",
+    RENAMED + "T = <msgspec.defstruct('Row', [('plan', E)])¦dict[str, E]>",
+    RENAMED + "V = typing.TypeVar('V')\n"
+    "class Row(msgspec.Struct<¦, typing.Generic[V]>):\n plan: <E¦V>\nT = Row<¦[E]>",
     SWAPPED,
     "T = NamedTuple('<Line¦Row>', [('cents', int), <¦('tax', int),> ('rebate', int)])",
     "T = collections.namedtuple('Line', 'cents <tax¦> rebate')",

@@ -85,9 +85,11 @@ class Declared(NamedTuple):
         return names
 
     def could_read(self, old: CodeTable) -> bool:
-        """Return whether the type occurs in any place where ``old`` did."""
+        """Return whether the type may occur where ``old`` did. Only keys can rule that out."""
+        if not (old.places and self.table.places):
+            return True
         same = [field.annotation for field in self.fields if field.key in old.places]
-        return not old.places or self.kind in _kinds_in(*same, *record_types_in(*same))
+        return self.kind in _kinds_in(*same, *record_types_in(*same))
 
 
 def declared_in(*annotations: Any) -> list[Declared]:
