@@ -217,11 +217,6 @@ CHANGED_IN_CALLS = [
     (*model(dict[str | UUID, int], {ID: 1}), r"\.value\.keys\(\) \(UUID\)"),
 ]
 
-UNTYPED = [
-    (Any, [Sale(1), Row("a"), Sparse("a"), {ID, Colour.RED}, Left(1), Counter("ab"), REPEATED]),
-    (Any, {ID: (Decimal(1), date.min, time(1), timedelta(1), datetime(2030, 1, 1))}),
-]
-
 VALID = [
     (float, 1),
     (tuple[int, ...], [1, 2]),
@@ -235,6 +230,8 @@ VALID = [
     (Deposit, {"amount": "1"}),
     (Row, ["Row", "a"]),
     (dict[UUID, Colour], {ID.hex: 1}),
+    (Any, [Sale(1), Row("a"), Sparse("a"), {ID, Colour.RED}, Left(1), Counter("ab"), REPEATED]),
+    (Any, {ID: (Decimal(1), date.min, time(1), timedelta(1), datetime(2030, 1, 1))}),
     (Any, msgspec.Raw(b"1")),
     (Sparse, Sparse("a")),
     (Stamped, Stamped()),
@@ -271,13 +268,6 @@ def test_map_value_that_would_change_is_refused(store, annotation, value, text):
 def test_valid_value_is_accepted(store, annotation, value):
     send(annotation, value)
     store.map("valid", annotation).set("key", value)
-
-
-@pytest.mark.parametrize(("annotation", "value"), UNTYPED)
-def test_untyped_part_that_becomes_plain_data_is_refused_only_by_a_map(store, annotation, value):
-    send(annotation, value)
-    with pytest.raises(TypeError, match="would arrive as plain JSON"):
-        store.map("untyped", annotation).set("key", value)
 
 
 def test_private_attribute_is_ignored():

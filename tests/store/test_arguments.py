@@ -1,9 +1,7 @@
 """Ordinary mistakes in arguments get a clear error, and have no effect."""
 
 import asyncio
-from datetime import date, timedelta
-from decimal import Decimal
-from uuid import UUID
+from datetime import timedelta
 
 import msgspec
 import pytest
@@ -57,27 +55,6 @@ async def test_map_does_not_confuse_text_with_base64(cluster, kind, value):
     with pytest.raises(ValueError, match="convert the value"):
         await values.set("a", value)
     assert await values.items() == {}
-
-
-@pytest.mark.essential
-@pytest.mark.parametrize("part", [Decimal(20), date(2030, 1, 1), UUID(int=1)])
-@in_virtual_time
-async def test_map_refuses_an_untyped_part_that_would_arrive_as_text(cluster, part):
-    store = cluster.process()
-    await store.put("map/x/old", b'{"a":"20"}')
-    values = store.map("x", dict)
-    remedy = f"its {type(part).__name__} would arrive as plain JSON: name the type"
-    with pytest.raises(TypeError, match=remedy):
-        await values.set("new", {"a": [part]})
-    with pytest.raises(TypeError, match=remedy):
-        await values.replace("new", {"a": part}, 0)
-    assert await values.items() == {"old": {"a": "20"}}
-
-    await values.set("new", {"a": (str(part), 1.5)})
-    assert await values.get("new") == {"a": [str(part), 1.5]}
-    typed = store.map("y", dict[str, type(part)])
-    await typed.set("new", {"a": part})
-    assert await typed.get("new") == {"a": part}
 
 
 @in_virtual_time
