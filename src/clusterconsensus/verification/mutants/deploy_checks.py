@@ -14,7 +14,7 @@ from clusterconsensus.verification.deploys.scenarios import (
 )
 
 DEPLOY_CHECKS: dict[str, Callable[[], None]] = {
-    "compatible deploys": lambda: Deployment(1).run(compatible_deploys),
+    "compatible deploys": lambda: Deployment(2).run(compatible_deploys),
     "incompatible deploys": lambda: Deployment(1).run(incompatible_deploys),
     "changed method": lambda: Deployment(1).run(changed_method),
     "removed method": lambda: Deployment(1).run(removed_method),
