@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 
 from clusterconsensus import machine
 from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, check_nesting
-from clusterconsensus.consensus.sessions import Request
 from clusterconsensus.errors import ConsensusError, InvalidChangeError, NotAppliedError
 from clusterconsensus.feature_levels import OLDEST_MEMBER_LEVEL, UNSET_LEVEL
 from clusterconsensus.runtime.driver import Driver
@@ -152,7 +151,7 @@ class ChangeEncoder:
 
     def encode_batch(
         self, changes: Sequence[Any], *, may_attach: bool = True, is_level_known: bool = False
-    ) -> tuple[Request, int]:
+    ) -> tuple[list[bytes], int]:
         """Validate and encode an atomic batch, and return it with its size in bytes."""
         data = [
             self.encode(
@@ -172,7 +171,7 @@ class ChangeEncoder:
                 f"the batch of {len(data)} changes has {size} bytes encoded; max_change_bytes is "
                 f"{self._max_bytes}"
             )
-        return [*data], size
+        return data, size
 
 
 def _shortened(value: object) -> str:
