@@ -18,6 +18,7 @@ from tests.store.random_changes import (
     level_7_digest,
     level_8_digest,
     level_9_digest,
+    level_10_digest,
 )
 from tests.store.states import reloaded
 
@@ -84,6 +85,12 @@ def test_random_changes_of_level_8_have_the_results_and_snapshots_of_the_release
 def test_random_changes_of_level_9_have_the_results_and_snapshots_of_the_release():
     printed_by_7be35e00 = "2b4f9875c69a6b0976d1fa6d642f8d8ade08a48c3bcf01a48b8213f3150a283e"
     assert level_9_digest(20, reloaded) == printed_by_7be35e00
+
+
+@pytest.mark.slow
+def test_random_changes_of_level_10_have_the_results_and_snapshots_of_the_release():
+    printed_by_b16ba6d7 = "6fd1cf5d396b9508c31b352598e7df744f4d16465cb3d33143837d8c7688f725"
+    assert level_10_digest(20, reloaded) == printed_by_b16ba6d7
 
 
 def test_entry_with_a_gigabyte_result_replays_without_building_it():
