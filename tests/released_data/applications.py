@@ -113,6 +113,46 @@ async def check_tasks(ids):
         assert "DivisionByZero" in results["failed"].error
 
 
+def edit_task(jobs):
+    from tests.released_data.bank import Patch, given
+
+    @jobs.task(name="edit", queue="models")
+    async def edit(patch: Patch, others: frozenset[Patch]) -> Patch:
+        assert (given(patch), given(*others)) == ([{"name": "ada"}], [{"city": "Rome"}, {}])
+        return patch
+
+    return edit
+
+
+async def write_models():
+    from clusterconsensus.jobs import Jobs
+    from clusterconsensus.store import Store
+    from tests.released_data.bank import MOVE, RENAMING, Patch
+
+    arguments = RENAMING, frozenset([MOVE, Patch()])
+    jobs = Jobs(Store.from_env(lazy=True))
+    edit = edit_task(jobs)
+    async with jobs.lifespan(None):
+        done = await edit.enqueue(*arguments)
+        await done.wait(SECONDS)
+    async with Store.from_env() as store:
+        waiting = await edit_task(Jobs(store)).enqueue(*arguments)
+    return [done.id, waiting.id]
+
+
+async def check_models(ids):
+    from clusterconsensus.jobs import Jobs
+    from clusterconsensus.store import Store
+
+    jobs = Jobs(Store.from_env(lazy=True))
+    edit_task(jobs)
+    async with jobs.lifespan(None):
+        for id in ids:
+            result = await jobs.get_result(id)
+            await result.wait(SECONDS)
+            assert result.value.model_dump(exclude_unset=True) == {"name": "ada"}
+
+
 def celery_with_worker(queues):
     from celery import Celery
     from celery.contrib.testing.worker import start_worker
@@ -178,6 +218,8 @@ def write(minor):
         ids["tasks"] = asyncio.run(write_tasks())
     if minor >= 10:
         write_celery()
+    if minor >= 17:
+        ids["models"] = asyncio.run(write_models())
     os.write(1, json.dumps(ids).encode())
 
 
@@ -187,6 +229,8 @@ def check(minor, ids):
         asyncio.run(check_tasks(ids["tasks"]))
     if minor >= 10:
         check_celery()
+    if minor >= 17:
+        asyncio.run(check_models(ids["models"]))
 
 
 def main(action, order):

@@ -1,4 +1,4 @@
-"""Adds the archive of each release in ``ALL_RELEASES`` that has none. It needs the git history.
+"""Adds the archive of each release in ``RECORDED`` that has none. It needs the git history.
 
 python -m tests.released_data.record
 """
@@ -12,9 +12,13 @@ from pathlib import Path
 from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
 from tests.system.cluster_lifecycle.children import with_source
-from tests.system.cluster_lifecycle.releases import ALL_RELEASES, unpack
+from tests.system.cluster_lifecycle.releases import ALL_RELEASES, Release, unpack
 
-COMMITS = {minor: release.commit for minor, release in enumerate(ALL_RELEASES, 2)}
+RECORDED = dict(enumerate(ALL_RELEASES, 2)) | {17: Release(10, "b16ba6d7")}
+"""The source that wrote each minor's archive. From 0.17.0 on, a release contains its own archive,
+so that source is the commit that set the version."""
+
+COMMITS = {minor: release.commit for minor, release in RECORDED.items()}
 
 
 def archive_of(minor):

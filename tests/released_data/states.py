@@ -14,7 +14,7 @@ import sqlite3
 
 import clusterconsensus
 
-FIRST_MINORS = {"custom": 2, "store": 3, "class": 3, "disk": 12, "transactional": 14}
+FIRST_MINORS = {"custom": 2, "store": 3, "class": 3, "disk": 12, "transactional": 14, "bank": 17}
 """The first release that has each kind of state."""
 
 
@@ -165,6 +165,10 @@ def state_of(kind, minor):
     """Return an empty state of any kind but a store, and a function that reads its content."""
     if kind == "class":
         return shop_class(minor)(), shop_content
+    if kind == "bank":
+        from tests.released_data import bank  # earlier releases have no ``Table``
+
+        return bank.bank_class()(), bank.bank_content
     state = Notes() if kind == "custom" else ledger_class(kind)()
     return state, type(state).content
 

@@ -16,8 +16,11 @@ import pytest
 from clusterconsensus import Member, OutboxHandler, Participant, Settings
 from clusterconsensus.admin import Admin
 from clusterconsensus.feature_levels import FEATURE_LEVEL
+from clusterconsensus.machine.base import codes_of
+from clusterconsensus.machine.codes import encode_tables, tables_of
 from clusterconsensus.runtime.disk_state.bookmark import Bookmark, Labelled
 from clusterconsensus.runtime.environment import Environment
+from clusterconsensus.runtime.versions.replay.records import Program
 from clusterconsensus.simulation.report.trace import Trace
 from clusterconsensus.simulation.world.loop import World
 from clusterconsensus.simulation.world.network import Network
@@ -28,6 +31,7 @@ from clusterconsensus.storage.disaster_recovery import restore
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.inspect import WHOLE, inspect
 from clusterconsensus.storage.past import Past
+from clusterconsensus.storage.snapshot_format import load_file
 from clusterconsensus.storage.state_files import RealStateFiles
 from clusterconsensus.store import Store
 from clusterconsensus.store.local import StoreOnParticipant
@@ -36,13 +40,13 @@ from clusterconsensus.store.model.codec import StoreCodec
 from tests.harness.commands import run_process
 from tests.harness.ports import Ports
 from tests.harness.processes import ROOT
-from tests.released_data import states
-from tests.released_data.record import COMMITS, archive_of
+from tests.released_data import bank, states
+from tests.released_data.record import COMMITS, RECORDED, archive_of
 from tests.support.patience import until
 from tests.system.cluster_lifecycle.children import with_source
-from tests.system.cluster_lifecycle.releases import ALL_RELEASES
 
 CLUSTERS = [(minor, kind) for minor in COMMITS for kind in states.kinds_of(minor)]
+FROM_LEVEL_10 = [minor for minor, release in RECORDED.items() if release.level >= 10]
 
 
 @pytest.fixture(autouse=True)
@@ -92,9 +96,10 @@ class Recorded:
         trace = Trace(None, lambda: self.world.now)
         self.network = Network(self.world, self.world.chance("network"), trace)
         self.may_charge = asyncio.Event()
+        self.stopped_seconds = 60
 
     def wall_seconds(self):
-        return self.expected["time"] + 60 + self.world.now
+        return self.expected["time"] + self.stopped_seconds + self.world.now
 
     async def charge(self, key, count):
         await self.may_charge.wait()
@@ -183,6 +188,20 @@ class Recorded:
         if self.minor >= 15:
             await until(lambda: len(member.state.paid) == count)
 
+    async def use_bank(self, member):
+        content = await member.read(bank.bank_content)
+        assert len(set(content.pop("ids"))) == 2
+        assert content == {
+            "accounts": [["ada", 80, "LARGE"], ["bob", 40, "SMALL"]],
+            "transfers": ["FAST", "SLOW"],
+            "patches": [[{"name": "ada"}], [{"city": "Rome"}]],
+            "distinct": [{"city": "Rome"}, {"name": "ada"}, {}],
+            "fees": {"bob": 1},
+        }
+        self.may_charge.set()
+        await until(lambda: not member.state.fees)
+        assert member.state.accounts["bob"].cents == 39
+
     async def use_store(self, store):
         assert await store.counter("hits").add() == 7
         assert dict(await store.map("prices", int).items()) == {"early": 5, "late": 4}
@@ -194,6 +213,15 @@ class Recorded:
                 async with queue.take(timeout=0) as entry:
                     assert entry.value == value
             assert [each.value for each in await queue.dead_letters()] == [b"dead"]
+            if self.minor >= 17:
+                await self.use_models(store, part)
+        assert await store.get("refused") is None
+
+    async def use_models(self, store, part):
+        patch = await store.map("patches", bank.StrictPatch).get(part)
+        assert bank.given(patch) == [{"name": "ada"}]
+        async with store.queue(f"{part}-patches", frozenset[bank.Patch]).take(timeout=0) as entry:
+            assert bank.given(*entry.value) == [{"city": "Rome"}, {"name": "ada"}]
 
 
 @pytest.mark.essential
@@ -219,7 +247,7 @@ def test_directory_and_backup_are_intact_and_have_a_log_after_a_snapshot(tmp_pat
     report = inspect(str(folder / "a"), RealFiles())
     assert report.verdict == WHOLE, report.damage
     backup = inspect_backup(RealFiles(), str(folder / "backup"))
-    assert backup.level == ALL_RELEASES[minor - 2].level
+    assert backup.level == RECORDED[minor].level
     assert 0 < backup.snapshot_seq == report.snapshots[0].seq
     assert report.last_seq >= backup.last_seq > backup.snapshot_seq + 3
 
@@ -235,6 +263,48 @@ def test_class_has_the_files_of_its_release(tmp_path, minor):
         past = Past(RealFiles(), str(folder / "a"))
         assert list((folder / "a" / "archive").iterdir())
         assert len(past.bases) > 2
+
+
+@pytest.mark.parametrize("minor", FROM_LEVEL_10)
+def test_program_record_and_log_list_the_values_of_enums(tmp_path, minor):
+    folder, _ = extract(minor, "bank", tmp_path)
+    codes = codes_of(bank.bank_class())
+    program = evidence.read(RealFiles(), str(folder / "a" / evidence.PROGRAM), Program)
+    assert program.codes == {name: tables_of(codes[name]) for name in ("accounts", "transfer")}
+    log = b"".join(each.read_bytes() for each in (folder / "a").glob("journal-*.log"))
+    assert encode_tables(codes["transfer"]) in log
+
+
+@pytest.mark.parametrize("minor", FROM_LEVEL_10)
+@pytest.mark.parametrize("edit", [{"sizes": "LARGE SMALL"}, {"speeds": "FAST SLOW"}])
+def test_snapshot_refuses_a_class_whose_enum_has_moved(tmp_path, minor, edit):
+    folder, _ = extract(minor, "bank", tmp_path)
+    [snapshot] = (folder / "a").glob("snapshot-*.snap")
+    _, _, data = load_file(RealFiles(), str(snapshot))
+    with pytest.raises(TypeError, match=r"the members of the enum \w+ have other values"):
+        bank.bank_class(**edit)().install(data)
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("minor", FROM_LEVEL_10)
+def test_long_stop_expires_keys_but_keeps_locks_and_failed_tasks(tmp_path, minor):
+    async def main():
+        async with cluster.running() as (store, _):
+            await asyncio.sleep(10)
+            left = {kv.key for kv in (await store.range("")).kvs}
+            assert not left & expiring
+            assert any(key.endswith(f"/results/{ids['failed']}".encode()) for key in left)
+            for part in ("early", "late"):
+                assert not await store.lock(part).acquire(timeout=0)
+
+    cluster = Recorded(minor, "store", tmp_path)
+    cluster.stopped_seconds = 2 * 86400
+    ids = cluster.expected["ids"]["tasks"]
+    recorded = {bytes.fromhex(key) for key, *_ in cluster.expected["content"]}
+    [result] = (key for key in recorded if key.endswith(f"/results/{ids['done']}".encode()))
+    expiring = {b"stopped", b"early/expiring", b"late/expiring", result}
+    assert expiring < recorded
+    cluster.world.run(main(), until=600)
 
 
 @pytest.mark.slow

@@ -137,14 +137,76 @@ async def fill_class(cluster):
     return await member.read(states.shop_content)
 
 
-async def fill_store(cluster):
-    from clusterconsensus.admin import Admin
+async def fill_bank(cluster):
+    from tests.released_data.bank import MOVE, RENAMING, Patch, bank_class, bank_content
+
+    async def dispute(owner, cents):
+        return True
+
+    bank = bank_class()
+    handlers = [clusterconsensus.OutboxHandler(bank.charged, dispute)]
+    member = await cluster.start(bank, outbox_handlers=handlers)
+    await member.call(bank.open, "ada", 100)
+    await member.call(bank.edit, RENAMING, frozenset([MOVE, Patch()]))
+    await cluster.snapshot()
+    await member.call(bank.open, "bob", 20)
+    await member.call(bank.edit, MOVE, frozenset([RENAMING]))
+    await member.submit(["transfer", ["ada", "bob", 2], {}])  # the first calls log the enum
+    await member.submit(["transfer", ["ada", "bob", 1], {}])
+    with contextlib.suppress(ApplyError):
+        await member.submit(["transfer", ["ada", "nobody", 1], {}])
+    billed = member.status().applied_sequence + 1
+    await member.call(bank.bill, "bob")
+    await until(lambda: member.status().applied_sequence > billed)  # the method has raised
+    return await member.read(bank_content)
+
+
+async def start_stores(cluster):
     from clusterconsensus.store import Store
 
     stores = [Store(name, members=cluster.addresses, **cluster.options(name)) for name in "abc"]
     await asyncio.gather(*(store.__aenter__() for store in stores))
     cluster.members = {name: store.participant for name, store in zip("abc", stores, strict=True)}
-    store = stores[0]
+    return stores
+
+
+async def stop_for_a_while(cluster):
+    """Make the key clock differ from the lease clock, which does not count a stop."""
+    stores = await start_stores(cluster)
+    await stores[0].put("stopped", "soon", ttl=HOUR)
+    await until(lambda: stores[0].participant.state.leases.key_clock.term)
+    await asyncio.gather(*(store.__aexit__(None, None, None) for store in stores))
+    await asyncio.sleep(10)
+
+
+async def put_models(store, part):
+    from tests.released_data.bank import MOVE, RENAMING, Patch, StrictPatch
+
+    await store.map("patches", StrictPatch).set(part, StrictPatch(name="ada"))
+    await store.queue(f"{part}-patches", frozenset[Patch]).put(frozenset([RENAMING, MOVE]))
+
+
+async def log_refused_task(store):
+    """Log a task that fits the quota, but not the part of it that new tasks may fill."""
+    from clusterconsensus.store import QuotaExceededError
+    from clusterconsensus.store.model.operations import SetQuota
+
+    member = store.participant
+    quota = member.state.quota_bytes
+    await store.put("ballast", bytes(100_000))
+    await member.submit(SetQuota(await member.read(lambda state: state.size_bytes) + 5_000))
+    with contextlib.suppress(QuotaExceededError):
+        await store.queue("full").put("task", with_keys={b"refused": b""}, id_key=b"pointer")
+    await member.submit(SetQuota(quota))
+    await store.delete("ballast")
+
+
+async def fill_store(cluster):
+    from clusterconsensus.admin import Admin
+
+    if cluster.minor >= 17:
+        await stop_for_a_while(cluster)
+    store, *_ = await start_stores(cluster)
     for part in ("early", "late"):
         await store.put(f"{part}/text", "ü")
         await store.put(f"{part}/gone", b"\xff\0")
@@ -167,8 +229,12 @@ async def fill_store(cluster):
         if cluster.minor >= 5:
             await store.put(f"{part}/expiring", "soon", ttl=HOUR)
             await queue.put("delayed", delay=HOUR / 2)
+        if cluster.minor >= 17:
+            await put_models(store, part)
         if part == "early":
             await cluster.snapshot()
+    if cluster.minor >= 17:
+        await log_refused_task(store)
     if cluster.minor >= 6:
         async with Admin(store.participant, address="127.0.0.1:0") as admin:
             command = [sys.executable, "-m", "tests.released_data.applications", "write"]
@@ -182,7 +248,7 @@ async def fill_store(cluster):
 HELD = []
 """The claims of queue entries, which must not be collected."""
 
-FILLERS = {"custom": fill_custom, "class": fill_class, "store": fill_store}
+FILLERS = {"custom": fill_custom, "class": fill_class, "bank": fill_bank, "store": fill_store}
 
 
 async def main(folder, minor):

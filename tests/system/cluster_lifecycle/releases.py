@@ -44,7 +44,7 @@ ALL_RELEASES = [
     Release(9, "f3742a15"),  # 0.15.0
     Release(9, "87848b79"),  # 0.16.0
 ]
-"""The releases, oldest first. The store and ``Machine`` begin at level 3."""
+"""The releases before this one, oldest first. The store and ``Machine`` begin at level 3."""
 
 PREVIOUS = ALL_RELEASES[-1]
 """The only release whose members, clients and workers may run beside this version."""
