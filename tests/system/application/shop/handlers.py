@@ -19,6 +19,8 @@ from .database import Booking, Embargo, Session, Shipment, StolenCard
 from .model import Charge, Shop
 
 PROVIDER = os.environ["SHOP_PROVIDER"]
+ONE_POOL = threading.Lock()
+"""A forked worker hangs at its exit if it has inherited a held lock of another pool."""
 log = structlog.get_logger()
 
 
@@ -76,7 +78,8 @@ def render_label(address: str) -> bytes:
 def ship(key: str, address: str) -> str:
     with Session.begin() as session:
         session.merge(Shipment(key=key, address=address))
-    with ProcessPoolExecutor(1, multiprocessing.get_context("fork"), end_with_parent) as pool:
+    context = multiprocessing.get_context("fork")
+    with ONE_POOL, ProcessPoolExecutor(1, context, end_with_parent) as pool:
         body = pool.submit(render_label, address).result(timeout=60)
     request = Request(f"{PROVIDER}/parcels", body, {"Idempotency-Key": key})
     with urlopen(request, timeout=60) as response:
