@@ -31,6 +31,7 @@ EXCEPTIONS = {
     ("sync/child", "os.fork"): "a user's program that forks with a running member",
     ("sync/client_programs", "os.fork"): "a user's program that forks with an open client",
     ("sync/early_exits", "os.fork"): "a user's program whose forked children exit at once",
+    ("sync/line_forks", "os.fork"): "a user's program that forks while its client has a line",
     ("sync/logging_programs", "multiprocessing.get_context"): "a user's child that logs and exits",
     ("system/deployments/shop", "subprocess.run"): "a user's job that runs a program",
     (
