@@ -77,6 +77,25 @@ def test_looser_constraint_of_one_member_does_not_stop_the_others(tmp_path, mast
     run(main())
 
 
+@pytest.mark.essential
+def test_master_rejects_only_the_call_of_a_batch_that_its_class_would_misread(tmp_path):
+    """Only the signature of ``pay`` shows the difference, and only the master objects."""
+    old, new = version(), version("cents: int, rebate: int", "rebate: int, cents: int")
+    batch = [["place", [{"cents": 8}], {}], ["pay", [3, 10], {}], ["count", [], {}]]
+
+    async def main():
+        async with cluster(tmp_path, "a", state=old.Shop()) as members:
+            await members.start("b", state=new.Shop())
+            await members["a"].add_participant(members.member("b"))
+            placed, paid, count = await members["b"].submit_all(batch)
+            assert (placed, type(paid), count) == (None, ApplyError, 1)
+            assert "'a' runs another version" in str(paid)
+            for name in "ab":
+                assert await members[name].read(summary) == ([(8, "none")], 5)
+
+    run(main())
+
+
 @pytest.mark.slow
 def test_rejections_that_exceed_the_size_of_an_entry_omit_their_reasons(tmp_path):
     new, settings = (

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
+from base64 import b64encode
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
-from clusterconsensus import ConsensusError, Context, Participant, QueryError, calls
+from clusterconsensus import ConsensusError, Context, Machine, Participant, QueryError, calls, query
 from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler, plain
 from clusterconsensus.transport.base import ClientHandler
 from tests.participant.helpers import Book, cluster, error_of, run
@@ -79,6 +80,35 @@ def test_read_calls_query_method_of_state(tmp_path: Path) -> None:
                 assert "max_staleness_seconds must be 0 or more" in str(
                     await error_of(asked.answer(stale))
                 )
+
+    run(main())
+
+
+def test_read_awaits_the_result_of_a_query_and_converts_it_to_plain_data(tmp_path: Path) -> None:
+    class Awaited(Book):
+        async def query(self, question: Any) -> Any:
+            return {question: (b"a", 2)}
+
+    async def main() -> None:
+        async with cluster(tmp_path, "a", state=Awaited()) as held:
+            assert await desk(held["a"]).answer(calls.Read(question=1)) == {"1": ["YQ==", 2]}
+
+    run(main())
+
+
+def test_packed_read_returns_canonical_messagepack_as_base64(tmp_path: Path) -> None:
+    class Tags(Machine):
+        @query
+        def all(self) -> list[set[str]]:
+            return [set("dcba")]
+
+    def packed(value: object) -> str:
+        return b64encode(msgspec.msgpack.encode(value)).decode()
+
+    async def main() -> None:
+        async with cluster(tmp_path, "a", state=Tags()) as held:
+            read = calls.Read(question=packed(["all", [], {}]), packed=True)
+            assert await desk(held["a"]).answer(read) == packed([list("abcd")])
 
     run(main())
 
