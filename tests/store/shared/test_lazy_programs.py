@@ -71,6 +71,19 @@ def asynchronous():
         assert len(runner.run(lock.contenders())) == 1
         runner.run(add(3))
 
+def watching():
+    own = store.Store.from_env(lazy=True)
+    watch = own.watch("key")
+
+    async def see_first_write():
+        first = await own.put("key", "a")
+        async with watch:
+            await own.put("key", "b")
+            assert (await anext(watch))[0] == first
+        await own.aclose()
+
+    in_child(lambda: asyncio.run(see_first_write()))
+
 globals()[sys.argv[1]]()
 """
 
@@ -146,7 +159,7 @@ def test_django_middleware_starts_a_lazy_store(site):
     assert site.python("-c", DJANGO).wait(PATIENCE) == 0
 
 
-@pytest.mark.parametrize("program", ["blocking", "asynchronous"])
+@pytest.mark.parametrize("program", ["blocking", "asynchronous", "watching"])
 def test_children_forked_before_and_after_the_first_use_have_their_own_store(site, program):
     assert site.python("-c", FORKS, program).wait(PATIENCE) == 0
     assert site.logged("Traceback") == 0
