@@ -125,7 +125,15 @@ def test_a_prefix_sets_the_time_zone(prefix, timezone):
 
 
 @pytest.mark.parametrize(
-    "cron", ["*/120 * * * *", "0 */48 * * *", "0 0 */45 * *", "5/90 * * * * *", "0 0 * * Mon/14"]
+    "cron",
+    [
+        "*/120 * * * *",
+        "0 */48 * * *",
+        "0 0 */45 * *",
+        "5/90 * * * * *",
+        "0 0 * * Mon/14",
+        "15,*/90 * * * *",
+    ],
 )
 @pytest.mark.essential
 def test_a_step_beyond_its_field_is_refused(cron):
