@@ -117,6 +117,7 @@ def test_aliases_in_different_stores_may_have_one_location(monkeypatch, tmp_path
         "redis://:@127.0.0.1",
         "redis://ada@127.0.0.1:6379,redis://ada@127.0.0.1:6380",
         "redis://127.0.0.1?password=&db=1",
+        "redis://127.0.0.1:6379?client_name=web@a",
         "127.0.0.1:11211",
     ],
 )
@@ -136,6 +137,7 @@ def test_server_in_location_is_a_warning_and_its_entries_stay_readable(store, lo
         f"rediss://ada:{PASSWORD}@127.0.0.1",
         f"unix://:{PASSWORD}@/run/redis",
         f"unix:///run/redis?db=0&password={PASSWORD}",
+        f"rediss://127.0.0.1?ssl_password={PASSWORD}",
         f"redis://127.0.0.1:6380,{URL}",
     ],
 )

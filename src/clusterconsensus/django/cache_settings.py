@@ -27,8 +27,8 @@ _OLD_KEYS = ["timeout", "max_entries", "cull_frequency"]
 _UNLIMITED = 2**31 - 1
 _SERVER = re.compile(r"://|@|:\d{4,5}\b")
 """Matches the addresses of Redis and Memcached."""
-_PASSWORD = re.compile(r"://[^/:]*:[^/]+@|[?&]password=[^&]")
-"""Matches the two places for a password in a Redis URL."""
+_PASSWORD = re.compile(r"://[^/:?]*:[^/?]+@|[?&](ssl_)?password=[^&]")
+"""Matches the places for a password in a Redis URL."""
 
 
 class CacheSettings:
@@ -73,8 +73,8 @@ class CacheSettings:
         if _SERVER.search(name):
             self._warn(
                 "W001",
-                "LOCATION is a server's address, but only names this cache; another name, such as "
-                "'sessions', starts an empty cache",
+                "LOCATION is a server's address, but only names this cache, and backups contain "
+                "that name; another name, such as 'sessions', starts an empty cache",
             )
         return location
 
