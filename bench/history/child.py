@@ -1,4 +1,4 @@
-"""Calls a class, or lists its calls, and prints the measurement as JSON. It runs on 0.14.0 too."""
+"""Calls a class, or lists its calls, and prints the measurement as JSON."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Shop(Machine):
 
 async def call(directory: str, calls: int, archive_bytes: int) -> dict[str, float]:
     """Make calls on a cluster of one, where no network hides the cost of a call."""
-    settings = Settings(archive_bytes=archive_bytes) if archive_bytes else Settings()
+    settings = Settings(archive_bytes=archive_bytes)
     numbers = iter(range(calls))
     async with Participant(
         cluster="shop",

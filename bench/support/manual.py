@@ -261,8 +261,8 @@ TABLES = (
     ),
     _grid(
         "Three watches",
-        "watches.few_{}{}.lateness.median",
-        {"_0.14.0": "0.14.0", "": "this release"},
+        "watches.few_{}.lateness.median",
+        {"": "three watches"},
         {"local": "median lateness on the member", "remote": "median lateness of a client"},
     ),
     _grid(

@@ -1,4 +1,4 @@
-"""A member of a replicated class, or a client of it. The baseline release can run a plain member.
+"""A member of a replicated class, or a client of it.
 
 Arguments: ``member NAME CLASS DIRECTORY MEMBERS ADMIN_ADDRESS``, or ``client ADMIN_ADDRESS``.
 """
@@ -12,11 +12,10 @@ import time
 from collections.abc import AsyncIterator
 from typing import Any
 
-import clusterconsensus
 from bench.engine.cluster.child import serve as serve_commands
 from bench.support.processes import BenchError, Command, die_with_parent
 from bench.support.workload import Load, closed_loop
-from clusterconsensus import Machine, Participant, query
+from clusterconsensus import Machine, Participant, query, timer
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 
@@ -36,24 +35,19 @@ class Seats(Machine):
         return self.owners.get(seat)
 
 
-def make_alarm() -> Machine:
-    """Return a machine with a timer, which the baseline release could not declare."""
+class Alarm(Machine):
+    due_at: float | None = None
 
-    class Alarm(Machine):
-        due_at: float | None = None
+    def set(self, seconds: float) -> float:
+        self.due_at = self.context.time + seconds
+        return self.due_at
 
-        def set(self, seconds: float) -> float:
-            self.due_at = self.context.time + seconds
-            return self.due_at
+    def is_due(self, now: float) -> bool:
+        return self.due_at is not None and self.due_at <= now
 
-        def is_due(self, now: float) -> bool:
-            return self.due_at is not None and self.due_at <= now
-
-        @clusterconsensus.timer(when=is_due)
-        def ring(self) -> None:
-            self.due_at = None
-
-    return Alarm()
+    @timer(when=is_due)
+    def ring(self) -> None:
+        self.due_at = None
 
 
 class Commands:
@@ -62,10 +56,6 @@ class Commands:
     def __init__(self, target: Participant[Any] | Client) -> None:
         self._target = target
         self._watches: list[asyncio.Future[object]] = []
-
-    async def version(self, command: Command) -> str:
-        """Return the version of the library."""
-        return clusterconsensus.__version__
 
     async def lead(self, command: Command) -> None:
         """Make this member the master."""
@@ -98,8 +88,7 @@ class Commands:
 
     async def lateness(self, command: Command) -> float:
         """Set the alarm, and return how late the master has applied its timer, in seconds."""
-        alarm = type(self._target.state)
-        due_at = await self._target.call(alarm.set, command.seconds)
+        due_at = await self._target.call(Alarm.set, command.seconds)
         while self._target.state.due_at is not None:  # noqa: ASYNC110 (a watch would add its delay)
             await asyncio.sleep(0.001)
         return time.time() - due_at
@@ -115,7 +104,7 @@ async def main(role: str, *arguments: str) -> None:
                 cluster=CLUSTER,
                 member=name,
                 members=dict(each.split("=") for each in members.split(",")),
-                state=Seats() if kind == "seats" else make_alarm(),
+                state=Seats() if kind == "seats" else Alarm(),
                 directory=directory,
             )
             await stack.enter_async_context(Admin(target, address=address))

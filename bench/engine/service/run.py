@@ -1,4 +1,4 @@
-"""Measures a replicated class: its rate beside the baseline release, idle watches, and a timer.
+"""Measures a replicated class: its rate, idle watches, and a timer.
 
 Each cluster has three processes. The calls and the watches are all at the master, and the CPU time
 is the master's. The variants take turns, and each figure is the median of its turns.
@@ -15,12 +15,9 @@ from pathlib import Path
 
 from bench.support.figures import Figures, cpu_seconds
 from bench.support.processes import BenchError, Child, Command, await_start
-from bench.support.releases import source_of
 from bench.support.workload import Load
 from tests.harness.ports import free_ports
-from tests.harness.processes import ROOT
 
-BASELINE, BASELINE_COMMIT = "0.13.0", "bf797661"
 CHILD = "engine.service.child"
 WATCHES = 1000
 OUTSTANDING = 64
@@ -35,22 +32,18 @@ PATIENCE_SECONDS = 120.0
 def measure(figures: Figures, directory: Path, *, quick: bool, brief: bool) -> None:
     """Measure the ``service.*`` figures, and record a failure if a timer is too late."""
     directory.mkdir(parents=True)
-    baseline_source = source_of(BASELINE_COMMIT, directory)
     with (
-        _cluster(directory / "baseline", "seats", baseline_source) as (baseline, _),
-        _cluster(directory / "current", "seats", ROOT / "src") as (master, address),
+        _cluster(directory / "calls", "seats") as (master, address),
         Child("watcher", CHILD, ["client", address], directory / "watcher.log") as watcher,
         Child("caller", CHILD, ["client", address], directory / "caller.log") as caller,
     ):
-        if (found := baseline.call(Command("version"), str)) != BASELINE:
-            raise BenchError(f"the members for {BASELINE} run version {found}")
-        _measure_calls(figures, baseline, master, watcher, caller, turns=1 if quick or brief else 4)
-    with _cluster(directory / "timer", "alarm", ROOT / "src") as (master, _):
+        _measure_calls(figures, master, watcher, caller, turns=1 if quick or brief else 4)
+    with _cluster(directory / "timer", "alarm") as (master, _):
         _measure_timer(figures, master, ALARMS // 4 if quick else ALARMS)
 
 
 @contextlib.contextmanager
-def _cluster(directory: Path, kind: str, source: Path) -> Iterator[tuple[Child, str]]:
+def _cluster(directory: Path, kind: str) -> Iterator[tuple[Child, str]]:
     """Run three members, and return the master with its address for clients."""
     directory.mkdir()
     addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
@@ -59,51 +52,43 @@ def _cluster(directory: Path, kind: str, source: Path) -> Iterator[tuple[Child, 
         children = []
         for name, admin in zip("abc", addresses[3:], strict=True):
             arguments = ["member", name, kind, str(directory / name), members, admin]
-            child = Child(name, CHILD, arguments, directory / f"{name}.log", source)
+            child = Child(name, CHILD, arguments, directory / f"{name}.log")
             children.append(stack.enter_context(child))
         children[0].do(Command("lead"), PATIENCE_SECONDS)
         yield children[0], addresses[3]
 
 
 def _measure_calls(
-    figures: Figures, baseline: Child, master: Child, watcher: Child, caller: Child, turns: int
+    figures: Figures, master: Child, watcher: Child, caller: Child, turns: int
 ) -> None:
     samples: dict[tuple[str, str], list[float]] = defaultdict(list)
 
-    def sample(variant: str, member: Child) -> None:
-        before = cpu_seconds(member.pid)
-        load = _load(member, OUTSTANDING, TURN_SECONDS)
-        microseconds = 1e6 * (cpu_seconds(member.pid) - before) / load.operations
+    def sample(variant: str) -> None:
+        before = cpu_seconds(master.pid)
+        load = _load(master, OUTSTANDING, TURN_SECONDS)
+        microseconds = 1e6 * (cpu_seconds(master.pid) - before) / load.operations
         samples[f"{variant}.per_second", "1/s"].append(load.per_second)
         samples[f"{variant}.cpu_per_call", "us"].append(microseconds)
-        if member is master:
-            load = _load(caller, 1, BRIEF_SECONDS)
-            samples[f"{variant}.serial_remote_call", "ms"].append(1000 / load.per_second)
+        load = _load(caller, 1, BRIEF_SECONDS)
+        samples[f"{variant}.serial_remote_call", "ms"].append(1000 / load.per_second)
 
-    for member in (baseline, master):
-        _load(member, OUTSTANDING, BRIEF_SECONDS)  # a warm-up
+    _load(master, OUTSTANDING, BRIEF_SECONDS)  # a warm-up
     for turn in range(turns):
-        pair = [(BASELINE, baseline), ("plain", master)]
-        for variant, member in reversed(pair) if turn % 2 else pair:
-            sample(variant, member)
+        sample("plain")
         if turn == 0:
             figures.add("service.plain.idle_cpu", _idle_percent(master), "% of a core")
         for variant, holder in (("local_watches", master), ("remote_watches", watcher)):
             _watch(holder, master, WATCHES)
-            sample(variant, master)
+            sample(variant)
             if turn == 0:
                 figures.add(f"service.{variant}.idle_cpu", _idle_percent(master), "% of a core")
             _watch(holder, master, 0)
     for (name, unit), values in samples.items():
         figures.add(f"service.{name}", statistics.median(values), unit)
-    for above, below in (
-        ("plain", BASELINE),
-        ("local_watches", "plain"),
-        ("remote_watches", "plain"),
-    ):
+    for variant in ("local_watches", "remote_watches"):
         for name in ("per_second", "cpu_per_call"):
-            ratio = f"ratio.service.{name}.{above}_vs_{below}"
-            figures.ratio(ratio, [f"service.{above}.{name}"], [f"service.{below}.{name}"])
+            ratio = f"ratio.service.{name}.{variant}_vs_plain"
+            figures.ratio(ratio, [f"service.{variant}.{name}"], [f"service.plain.{name}"])
 
 
 def _load(caller: Child, outstanding: int, seconds: float) -> Load:

@@ -1,4 +1,4 @@
-"""A member of an auction, or a client of it, with mutual TLS. The baseline release can run both.
+"""A member of an auction, or a client of it, with mutual TLS.
 
 Arguments: ``member CERTIFICATES NAME DIRECTORY MEMBERS ADDRESS``, or
 ``client CERTIFICATES ADDRESS``.
@@ -15,7 +15,6 @@ from typing import Any
 
 import msgspec
 
-import clusterconsensus
 from bench.engine.cluster.child import serve as serve_commands
 from bench.support.processes import Command, die_with_parent
 from clusterconsensus import ConsensusError, Machine, Participant, TcpTransport, Tls, query
@@ -66,10 +65,6 @@ class Commands:
         self._prices: dict[int, int] = {}
         """The latest result of each watch."""
         self._results = Results()
-
-    async def library(self, command: Command) -> str:
-        """Return the file from which the library was imported."""
-        return clusterconsensus.__file__
 
     async def lead(self, command: Command) -> None:
         """Make this member the master."""

@@ -1,8 +1,7 @@
 """Measures what watches cost a cluster of three processes with mutual TLS, and how late they are.
 
 Each variant has a new cluster. Calls, local watches and one client's watches are all at the master.
-A result's lateness counts from the start of the oldest call that its watch had not seen. A few
-watches are also measured with members and clients of the baseline release.
+A result's lateness counts from the start of the oldest call that its watch had not seen.
 """
 
 from __future__ import annotations
@@ -16,12 +15,9 @@ from typing import NamedTuple
 from bench.compare.remote.deployments import make_certificates
 from bench.engine.watches.child import Bids, Results
 from bench.support.figures import Figures, cpu_seconds
-from bench.support.processes import BenchError, Child, Command, await_start
-from bench.support.releases import source_of
+from bench.support.processes import Child, Command, await_start
 from tests.harness.ports import free_ports
-from tests.harness.processes import ROOT
 
-BASELINE, BASELINE_COMMIT = "0.14.0", "e93fcd93"
 CHILD = "engine.watches.child"
 WATCHES = 10_000
 QUICK_WATCHES = 200
@@ -36,36 +32,29 @@ PATIENCE_SECONDS = 120.0
 
 
 class Variant(NamedTuple):
-    """The watches of one measurement, and the release that runs them."""
+    """The watches of one measurement."""
 
     name: str
     is_local: bool
     count: int
     lots: int
     calls_per_second: int = CALLS_PER_SECOND
-    source: Path = ROOT / "src"
 
 
 def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
     """Measure the ``watches.*`` figures. An election, a failed call or a wrong result fails."""
     directory.mkdir(parents=True)
     make_certificates(directory / "certificates")
-    baseline = source_of(BASELINE_COMMIT, directory)
     count = QUICK_WATCHES if quick else WATCHES
     variants = [Variant("none", True, 0, 1)]
     for place, is_local in (("local", True), ("remote", False)):
-        few = Variant(f"few_{place}", is_local, FEW, FEW, FEW_CALLS_PER_SECOND)
         variants += [
             Variant(f"{place}_identical", is_local, count, 1),
             Variant(f"{place}_distinct", is_local, count, count),
-            few,
-            few._replace(name=f"{few.name}_{BASELINE}", source=baseline),
+            Variant(f"few_{place}", is_local, FEW, FEW, FEW_CALLS_PER_SECOND),
         ]
     for variant in variants:
         _measure(figures, directory, variant, scale=0.1 if quick else 1.0)
-    for name in ("few_local", "few_remote"):
-        ours, theirs = (f"watches.{each}.lateness.median" for each in (name, f"{name}_{BASELINE}"))
-        figures.ratio(f"ratio.watches.lateness.{name}_vs_{BASELINE}", [ours], [theirs])
 
 
 def _measure(figures: Figures, directory: Path, variant: Variant, scale: float) -> None:
@@ -122,7 +111,7 @@ def _start(
 
     def start(name: str, role: str, *arguments: str) -> Child:
         words = [role, str(directory / "certificates"), *arguments]
-        return stack.enter_context(Child(name, CHILD, words, place / f"{name}.log", variant.source))
+        return stack.enter_context(Child(name, CHILD, words, place / f"{name}.log"))
 
     addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
     listed = ",".join(map("{}={}".format, "abc", addresses))
@@ -133,8 +122,6 @@ def _start(
     caller = start("caller", "client", addresses[3])
     watcher = members[0] if variant.is_local else start("watcher", "client", addresses[3])
     members[0].do(Command("lead"), PATIENCE_SECONDS)
-    if not Path(found := watcher.call(Command("library"), str)).is_relative_to(variant.source):
-        raise BenchError(f"{variant.name} has imported {found} instead of {variant.source}")
     return members, watcher, caller, addresses[3]
 
 
