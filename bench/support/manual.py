@@ -323,9 +323,9 @@ TABLES = (
     ),
     _grid(
         "README, a class",
-        "classes.{}.{}",
-        _SYSTEMS,
-        {row: text for row, text in _CLASS_ROWS.items() if row != "effect"},
+        "class_calls.{}.{}",
+        {each: _SYSTEMS[each] for each in ("client", "postgres")},
+        _CLASS_ROWS,
     ),
     Table(
         "README, the store",
