@@ -29,6 +29,8 @@ from tests.support.garbage import left_in_cycles
 from tests.support.patience import until
 from tests.support.searches import how_many
 
+POST = b"POST /v3/%b HTTP/1.1\r\nHost: localhost\r\n"
+
 
 def grpc_call(stream, path, message, *headers):
     head = block((":path", path), ("content-type", "application/grpc"), *headers)
@@ -66,7 +68,7 @@ def test_abandoned_call_cancels_its_handler_once(tmp_path, monkeypatch, caplog, 
     monkeypatch.setattr(Locks, "lock", lock)
     timeout = "200m" if ending == "deadline" else "1H"
     call = grpc_call(1, "/v3lockpb.Lock/Lock", messages.LockRequest(), ("grpc-timeout", timeout))
-    post = f"POST /v3/lock/lock HTTP/1.1\r\nGrpc-Timeout: {timeout}\r\n\r\n".encode()
+    post = POST % b"lock/lock" + f"Grpc-Timeout: {timeout}\r\n\r\n".encode()
 
     async def main():
         async with ours(tmp_path) as here:
@@ -91,7 +93,7 @@ def test_abandoned_call_cancels_its_handler_once(tmp_path, monkeypatch, caplog, 
 
 def test_disconnect_within_a_json_body_applies_and_logs_nothing(tmp_path, caplog):
     async def main():
-        partial = b'POST /v3/kv/put HTTP/1.1\r\nContent-Length: 99\r\n\r\n{"key": "YQ=="}'
+        partial = POST % b"kv/put" + b'Content-Length: 99\r\n\r\n{"key": "YQ=="}'
         async with ours(tmp_path) as here:
             async with sending(here, partial):
                 await until(lambda: here.front._dispatcher.backlog.used)

@@ -234,7 +234,7 @@ def test_listener_resumes_after_running_out_of_files(monkeypatch, caplog):
                 patch.setattr(socket.socket, "accept", fail)
                 client = await stack.enter_async_context(raw(server.address))
                 await until(lambda: "cannot accept" in caplog.text)
-            await client.say(b"GET / HTTP/1.1\r\n\r\n")
+            await client.say(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
             assert (await client.head()).startswith("HTTP/1.1 200")
 
     monkeypatch.setattr(sockets, "PAUSE_SECONDS", 0.01)
@@ -252,7 +252,7 @@ def test_request_ahead_of_pipelined_ones_learns_of_the_disconnect():
     async def main():
         async with listening(app, lifespan=False) as server:
             async with raw(server.address) as client:
-                await client.say(b"GET / HTTP/1.1\r\n\r\n" * 3)
+                await client.say(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" * 3)
                 await until(lambda: seen)
             await until(lambda: len(seen) == 3)
 

@@ -190,8 +190,8 @@ def test_http_clients_that_do_not_read_are_dropped_above_the_budget(tmp_path, mo
                         socket.create_connection(parse_address(admin.address))
                     )
                     sock.sendall(
-                        b"POST /_clusterc/store/read HTTP/1.1\r\nContent-Length: %d\r\n\r\n%s"
-                        % (len(body), body)
+                        b"POST /_clusterc/store/read HTTP/1.1\r\nHost: localhost\r\n"
+                        b"Content-Length: %d\r\n\r\n%s" % (len(body), body)
                     )
                 await until(lambda: "not reading" in caplog.text and len(budget.connections) == 1)
                 assert budget.unread_bytes < 2 * 2**20

@@ -12,11 +12,13 @@ import socket
 import struct
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from packaging.version import Version
 
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import TransportError
@@ -33,7 +35,7 @@ from tests.transport.http.helpers import GET, Raw, echo, listening, raw
 
 def post(body: bytes, length: int | None = None) -> bytes:
     size = len(body) if length is None else length
-    return b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % size + body
+    return b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % size + body
 
 
 def test_listener_serves_app_without_changing_signals_or_logging() -> None:
@@ -102,15 +104,21 @@ def test_address_in_use_error_names_the_address() -> None:
         pytest.param(b"\x16\x03\x01 this is TLS\r\n\r\n", 400, id="no HTTP"),
         pytest.param(post(b"", length=2000), 413, id="announced body"),
         pytest.param(
-            b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n7D0\r\n" + b"x" * 2000,
+            b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n7D0\r\n"
+            + b"x" * 2000,
             413,
             id="body in pieces",
         ),
-        pytest.param(b"GET / HTTP/1.1\r\nX: " + b"x" * 40_000 + b"\r\n\r\n", 431, id="header"),
-        pytest.param(b"GET / HTTP/1.1\r\nX: " + b"x" * 40_000, 431, id="header without end"),
+        pytest.param(
+            b"GET / HTTP/1.1\r\nHost: a\r\nX: " + b"x" * 40_000 + b"\r\n\r\n", 431, id="header"
+        ),
+        pytest.param(
+            b"GET / HTTP/1.1\r\nHost: a\r\nX: " + b"x" * 40_000, 431, id="header without end"
+        ),
         pytest.param(b"GET /" + b"x" * 40_000, 431, id="path without end"),
         pytest.param(
-            b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n" + b"X: x\r\n" * 10_000,
+            b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n"
+            + b"X: x\r\n" * 10_000,
             431,
             id="trailers without end",
         ),
@@ -128,6 +136,24 @@ def test_malformed_or_oversized_request_is_rejected(said: bytes, status: int) ->
             async with raw(held.address) as other:
                 await other.say(post(b"x" * 1000))
                 assert "200 OK" in await other.head()
+
+    run(main())
+
+
+@pytest.mark.skipif(
+    Version(version("uvicorn")) < Version("0.59"), reason="older versions ignore the header"
+)
+@pytest.mark.parametrize("hosts", [b"", b"Host: a\r\nHost: b\r\n"], ids=["none", "two"])
+def test_request_without_a_single_host_is_rejected_with_the_cause(hosts: bytes) -> None:
+    async def main() -> None:
+        async with listening(echo) as held, raw(held.address) as client:
+            await client.say(b"GET / HTTP/1.1\r\n%b\r\n" % hosts)
+            assert (await client.head()).startswith("HTTP/1.1 400 ")
+            client.writer.write_eof()
+            assert b"Host header" in await client.rest()
+            async with raw(held.address) as balancer:
+                await balancer.say(b"GET / HTTP/1.0\r\n\r\n")
+                assert "200 OK" in await balancer.head()
 
     run(main())
 
@@ -421,7 +447,9 @@ def test_early_response_is_not_followed_by_second_error_response(before: bytes) 
             listening(hasty, max_body_bytes=1000, lifespan=False) as held,
             raw(held.address) as client,
         ):
-            await client.say(before + b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
+            await client.say(
+                before + b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
+            )
             for _ in range(2 if before else 1):
                 assert "403 Forbidden" in await client.head()
             await client.say(b"7D0\r\n" + b"x" * 2000)
@@ -511,7 +539,7 @@ def test_joined_response_takes_one_write_and_pipelined_responses_stay_in_order(m
                     assert await client.reader.readexactly(2) == b"/" + body
             await client.say(GET.replace(b"GET", b"HEAD"))
             assert (await client.head()).startswith("HTTP/1.1 200")
-            await client.say(b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n")
+            await client.say(b"GET / HTTP/1.1\r\nHost: a\r\nconnection: close\r\n\r\n")
             assert (await client.reader.read()).startswith(b"HTTP/1.1 200")
 
     monkeypatch.setattr(connection.HttpConnection, "connection_made", record_writes)

@@ -51,7 +51,7 @@ def test_request_body_gets_time_for_each_piece_that_arrives(stalls):
     async def main():
         async with listening(app, lifespan=False) as server, raw(server.address) as client:
             await client.say(
-                b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % (count * len(piece))
+                b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % (count * len(piece))
             )
             await until(lambda: any(each.is_busy for each in server.connections))
             [served] = server.connections
@@ -80,7 +80,9 @@ def test_request_body_is_not_blamed_for_an_application_that_reads_slowly():
 
     async def main():
         async with listening(app, lifespan=False) as server, raw(server.address) as client:
-            client.writer.write(b"POST / HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % MIB + bytes(MIB))
+            client.writer.write(
+                b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % MIB + bytes(MIB)
+            )
             await until(
                 lambda: any(each.flow and each.flow.read_paused for each in server.connections)
             )
@@ -116,7 +118,7 @@ def test_response_is_kept_while_its_client_reads(
             call_with_path(client.connect, server.address.removeprefix("unix:"))
         else:
             await loop.sock_connect(client, parse_address(server.address))
-        await loop.sock_sendall(client, b"GET / HTTP/1.1\r\n\r\n")
+        await loop.sock_sendall(client, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
         await until(
             lambda: any(each.flow and each.flow.write_paused for each in server.connections)
         )
@@ -181,7 +183,7 @@ def test_tls_response_is_kept_while_its_client_reads(
         loop = asyncio.get_running_loop()
         async with listening(app, lifespan=False, tls=tls) as server:
             await asyncio.to_thread(client.connect, parse_address(server.address))
-            client.sendall(f"GET / HTTP/1.1\r\nConnection: {kind}\r\n\r\n".encode())
+            client.sendall(f"GET / HTTP/1.1\r\nHost: a\r\nConnection: {kind}\r\n\r\n".encode())
             await until(lambda: any(not each.is_busy and each.cycle for each in server.connections))
             [served] = server.connections
             now = loop.time()
@@ -233,7 +235,7 @@ def test_listener_outlives_a_blocked_tls_connection_that_is_closed_twice(
             listening(app, lifespan=False, tls=tls) as server,
             raw(server.address, context) as stalled,
         ):
-            await stalled.say(b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n")
+            await stalled.say(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
             await has_failed.wait()
             if then == "stops":
                 monkeypatch.setattr(listener, "GRACE_SECONDS", 0.01)

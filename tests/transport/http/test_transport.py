@@ -151,7 +151,7 @@ def test_pipelined_request_ends_wait_for_previous_reply(monkeypatch: pytest.Monk
             for word, message in (("accept", ACCEPT_BY_HAND), ("readask", {"nonce": 1})):
                 body = body_of(message)
                 await client.say(
-                    b"POST /_clusterc/shop/%s HTTP/1.1\r\nContent-Length: %d\r\n"
+                    b"POST /_clusterc/shop/%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n"
                     b"Clusterconsensus-Checksum: %s\r\n\r\n%s"
                     % (word.encode(), len(body), checksum("shop", body).encode(), body)
                 )
@@ -200,13 +200,14 @@ def test_client_certificate_is_forbidden_on_member_endpoint(tmp_path: Path) -> N
             raw(b.own.address, client) as said,
         ):
             await said.say(
-                b"POST /_clusterc/shop/messages HTTP/1.1\r\nContent-Length: 6000000\r\n\r\n["
+                b"POST /_clusterc/shop/messages HTTP/1.1\r\nHost: localhost\r\n"
+                b"Content-Length: 6000000\r\n\r\n["
             )
             assert "403 Forbidden" in await said.head()
             assert (
                 await said.reader.readexactly(43) == b"the certificate is not a member certificate"
             )
-            await said.say(b"1," * 2_999_999 + b"]" + b"GET /x HTTP/1.1\r\n\r\n")
+            await said.say(b"1," * 2_999_999 + b"]" + b"GET /x HTTP/1.1\r\nHost: localhost\r\n\r\n")
             assert "400 Bad Request" in await said.head()
             assert not b.messages
             assert b.transport.statistics()["wrong_certificates"] == 1

@@ -98,7 +98,7 @@ class Table(MutableMapping[Any, Any]):
 
     def get(self, key: Any, default: Any = None) -> Any:
         """Return the value of a key, or else the default."""
-        return self[key] if key in self else default  # noqa: SIM401 (this is ``get``)
+        return self[key] if key in self else default
 
     def __setitem__(self, key: Any, value: Any) -> None:
         journal = self._open_journal()
