@@ -14,10 +14,10 @@ simulate: $(VENV)/installed-demo ## Simulate clusters under faults (options: SIM
 search: $(VENV)/compiled-test $(if $(filter true,$(CI)),$(BIN)/uwsgi) ## Run the slow tests, and all seeds, states and deliberate bugs
 	SEARCH=full $(RUN) -m pytest -m "search or slow" $(if $(TESTS),$(TESTS),--durations 20 $(PARALLEL))
 
-# The searches use Python 3.14, because some faults appear only on newer versions.
-weekly: $(VENV)/python/made ## Run every check that .ci/run leaves out; takes hours (Linux, root)
-	$(MAKE) --keep-going slow lowest kubernetes django celery airflow hosts rehearsal CELERY=--all REHEARSAL="$(or $(REHEARSAL),--short)"; \
-	others=$$?; $(MAKE) untested UNTESTED="test search" VENV=$(VENV)/newer PYTHON=$(VENV)/python/bin/python && exit $$others
+# On Debian 12, the system's Python is the oldest that we support.
+weekly: ## Run every check that .ci/run leaves out; takes hours (Linux, root)
+	$(MAKE) --keep-going kubernetes django celery airflow hosts rehearsal untested CELERY=--all REHEARSAL="$(or $(REHEARSAL),--short)" UNTESTED="test search"; \
+	others=$$?; $(MAKE) --keep-going slow lowest VENV=$(VENV)/system PYTHON=/usr/bin/python3 && exit $$others
 
 untested: $(VENV)/compiled-test ## Run the quick and slow tests, and list the functions that none enters (Python 3.12+)
 	$(RUN) -m tools.untested $(MAKE) --keep-going $(or $(UNTESTED),test slow)
@@ -87,14 +87,13 @@ hosts: $(VENV)/installed-test $(VENV)/node/made ## Run the deployment files unde
 # Programs from conda-forge, each in an environment of its own.
 CONDA_kubernetes := kubernetes-server=1.34
 CONDA_node := kubernetes=1.34 coredns
-CONDA_django := python=3.14 pip
-CONDA_python := python=3.14 pip
+CONDA_django := python=3.15 pip
 CONDA_proxies := caddy=2 traefik=3
 CONDA_d2 := d2=0.7
 CONDA_servers := postgresql=18 valkey-server=9
 CONDA_rabbitmq := rabbitmq-server=4.2
 
-$(VENV)/kubernetes/made $(VENV)/node/made $(VENV)/django/made $(VENV)/python/made $(VENV)/d2/made $(VENV)/servers/made $(VENV)/rabbitmq/made $(VENV)/proxies/made: $(VENV)/%/made: | $(RUN)
+$(VENV)/kubernetes/made $(VENV)/node/made $(VENV)/django/made $(VENV)/d2/made $(VENV)/servers/made $(VENV)/rabbitmq/made $(VENV)/proxies/made: $(VENV)/%/made: | $(RUN)
 	@conda=$$($(FIND_CONDA)) || { \
 		echo "Put micromamba, mamba or conda on the PATH, to install $(CONDA_$*)." >&2; exit 1; }; \
 	rm -rf $(@D); \
@@ -108,7 +107,7 @@ $(VENV)/restate/made: | $(RUN)
 	@package=@restatedev/restate-server-linux-$$(node --print process.arch); \
 	rm -rf $(@D); mkdir -p $(@D); \
 	npm install --loglevel error --ignore-scripts --no-audit --no-fund --no-update-notifier \
-		--prefix $(@D) "$$package@1.7" >&2 && ln -s "node_modules/$$package/bin" $(@D)/bin
+		--prefix $(@D) "$$package@1.8" >&2 && ln -s "node_modules/$$package/bin" $(@D)/bin
 	@touch $@
 
 $(VENV)/django/installed: Makefile tools/checks.mk pyproject.toml $(VENV)/django/made
@@ -121,7 +120,7 @@ $(VENV)/django/installed: Makefile tools/checks.mk pyproject.toml $(VENV)/django
 $(VENV)/airflow/installed: Makefile tools/checks.mk pyproject.toml | $(RUN)
 	$(RUN) -m venv $(@D)
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check \
-		--editable '.[celery]' 'apache-airflow[celery]==3.3.2' 'celery<5.7'
+		--editable '.[celery]' 'apache-airflow[celery]==3.4.1' 'celery<5.7'
 	@touch $@
 
 $(VENV)/protocol/made: Makefile tools/checks.mk | $(RUN)

@@ -50,6 +50,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.15"
       # Root installs the programs that tests need, and creates their network namespaces.
       - run: |
           sudo git config --system --add safe.directory "$PWD"
@@ -65,6 +68,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.15"
       - run: |
           sudo git config --system --add safe.directory "$PWD"
           sudo env "PATH=$PATH:$CONDA/condabin" bash -c 'source .ci/prepare && make weekly'
@@ -78,6 +84,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.15"
       - run: PATH="$PATH:$CONDA/condabin" make django
 
   # The extra "http" caps uvicorn, and with it the application's server. This shows when to raise the cap.
@@ -91,6 +100,9 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.15"
       - run: |
           sudo apt-get update && sudo apt-get install --yes etcd-server etcd-client
           make .venv/installed-test

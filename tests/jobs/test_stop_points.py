@@ -90,6 +90,7 @@ def test_safe_points_agree_with_the_syntax_tree(module):
     assert (checked > 50, wrong) == (True, [])
 
 
+@pytest.mark.slow
 def test_loops_of_all_kinds_are_stopped_at_once_and_leave_their_blocks(pool):
     jobs, blocks = [*map(looping, LOOPS)], [Block() for _ in LOOPS]
     list(pool.map(stop, jobs, blocks, timeout=PATIENCE))

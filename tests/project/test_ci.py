@@ -13,7 +13,7 @@ from tests.support.documents import read
 pytestmark = pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="needs a checkout")
 
 FIRST = ["check", "budgets", "test", "dist", "lowest", "costs"]
-LATER = ["slow", "slow"]
+LATER = ["slow", "test", "slow"]
 NOT_CHECKS = "help demo serial simulate format protocol diagrams docs bench clean weekly"
 
 

@@ -29,12 +29,12 @@ mkdir /build/files
 cp -a --parents /srv/shop /opt/clusterconsensus /build/files
 
 systemctl start docker
-docker import -c 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin' /debian/slim.tar python:3.13-slim
+docker import -c 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin' /debian/slim.tar python:3.15-slim
 docker import /debian/full.tar full
 cp -a /build/wheels /tmp
 printf '%s\\n' 'FROM full' 'COPY . /wheels' 'ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels' |
-    docker build -t python:3.13 -f - /tmp/wheels
-printf '%s\\n' 'FROM python:3.13-slim' 'COPY . /srv/shop' 'WORKDIR /srv/shop' \\
+    docker build -t python:3.15 -f - /tmp/wheels
+printf '%s\\n' 'FROM python:3.15-slim' 'COPY . /srv/shop' 'WORKDIR /srv/shop' \\
     'ENV PATH=/srv/shop/venv/bin:$PATH' 'CMD ["sleep", "infinity"]' |
     docker build -t shop:latest -f - /srv/shop
 docker save shop:latest > /build/shop.tar
