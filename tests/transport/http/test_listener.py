@@ -158,6 +158,22 @@ def test_request_without_a_single_host_is_rejected_with_the_cause(hosts: bytes) 
     run(main())
 
 
+@pytest.mark.essential
+@pytest.mark.parametrize("said", [b"garbage\r\n\r\n", b"GET http://a:99999/ HTTP/1.0\r\n\r\n"])
+def test_refusal_does_not_reveal_an_exception_that_the_program_is_handling(said: bytes) -> None:
+    async def main() -> bytes:
+        async with listening(echo) as held, raw(held.address) as client:
+            await client.say(said)
+            assert (await client.head()).startswith("HTTP/1.1 400 ")
+            client.writer.write_eof()
+            return await client.rest()
+
+    try:
+        raise ConnectionError("secret")
+    except ConnectionError:
+        assert b"secret" not in run(main())
+
+
 @pytest.mark.parametrize(
     "said",
     [
