@@ -135,6 +135,7 @@ def test_server_in_location_is_a_warning_and_its_entries_stay_readable(store, lo
         URL,
         URL.encode(),
         f"rediss://ada:{PASSWORD}@127.0.0.1",
+        f"redis://:{PASSWORD}?a@127.0.0.1",
         f"unix://:{PASSWORD}@/run/redis",
         f"unix:///run/redis?db=0&password={PASSWORD}",
         f"rediss://127.0.0.1?ssl_password={PASSWORD}",

@@ -27,8 +27,8 @@ _OLD_KEYS = ["timeout", "max_entries", "cull_frequency"]
 _UNLIMITED = 2**31 - 1
 _SERVER = re.compile(r"://|@|:\d{4,5}\b")
 """Matches the addresses of Redis and Memcached."""
-_PASSWORD = re.compile(r"://[^/:?]*:[^/?]+@|[?&](ssl_)?password=[^&]")
-"""Matches the places for a password in a Redis URL."""
+_PASSWORD = re.compile(r"://[^/:?]*:(?!\d+\?)[^/]+@|[?&](ssl_)?password=[^&]")
+"""Matches the places for a password in a Redis URL. A port before a query is no password."""
 
 
 class CacheSettings:
