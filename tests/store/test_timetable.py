@@ -137,7 +137,7 @@ def test_a_prefix_sets_the_time_zone(prefix, timezone):
 )
 @pytest.mark.essential
 def test_a_step_beyond_its_field_is_refused(cron):
-    with pytest.raises(ValueError, match=r"exceeds \d+, so only one value would match.*'every'"):
+    with pytest.raises(ValueError, match=r"exceeds \d+, so it gives only one value.*'every'"):
         timetable(None, cron, None)
 
 
