@@ -4,6 +4,10 @@
 
 FIND_CONDA := command -v micromamba || command -v mamba || command -v conda
 
+# On Debian 12, this is the oldest Python that we support. Airflow, the old generator of protobuf and
+# the lowest versions of our dependencies have no builds for Python 3.15.
+SYSTEM_PYTHON := /usr/bin/python3
+
 ETCD_SCHEMA := src/clusterconsensus/etcd/schema
 
 .PHONY: simulate search weekly untested celery airflow lowest kubernetes django budgets costs protocol diagrams dist bench rehearsal hosts
@@ -14,10 +18,9 @@ simulate: $(VENV)/installed-demo ## Simulate clusters under faults (options: SIM
 search: $(VENV)/compiled-test $(if $(filter true,$(CI)),$(BIN)/uwsgi) ## Run the slow tests, and all seeds, states and deliberate bugs
 	SEARCH=full $(RUN) -m pytest -m "search or slow" $(if $(TESTS),$(TESTS),--durations 20 $(PARALLEL))
 
-# On Debian 12, the system's Python is the oldest that we support.
 weekly: ## Run every check that .ci/run leaves out; takes hours (Linux, root)
-	$(MAKE) --keep-going kubernetes django celery airflow hosts rehearsal untested CELERY=--all REHEARSAL="$(or $(REHEARSAL),--short)" UNTESTED="test search"; \
-	others=$$?; $(MAKE) --keep-going slow lowest VENV=$(VENV)/system PYTHON=/usr/bin/python3 && exit $$others
+	$(MAKE) --keep-going lowest kubernetes django celery airflow hosts rehearsal untested CELERY=--all REHEARSAL="$(or $(REHEARSAL),--short)" UNTESTED="test search"; \
+	others=$$?; $(MAKE) slow VENV=$(VENV)/system PYTHON=$(SYSTEM_PYTHON) && exit $$others
 
 untested: $(VENV)/compiled-test ## Run the quick and slow tests, and list the functions that none enters (Python 3.12+)
 	$(RUN) -m tools.untested $(MAKE) --keep-going $(or $(UNTESTED),test slow)
@@ -31,7 +34,7 @@ airflow: $(VENV)/installed-test $(VENV)/airflow/installed ## Run a DAG of Airflo
 		sh -ec 'ip link set lo up; $(RUN) -m pytest tests/celery_adapter/airflow_site.py'
 
 lowest: $(RUN) ## Test with the lowest dependency versions that pyproject.toml allows
-	@$(RUN) -m tools.lowest $(VENV)/lowest $(TESTS)
+	@$(SYSTEM_PYTHON) -m tools.lowest $(VENV)/lowest $(TESTS)
 
 kubernetes: $(VENV)/installed-test $(if $(shell command -v kube-apiserver 2>/dev/null),,$(VENV)/kubernetes/made) ## Test a real kube-apiserver on three members (Linux)
 	PATH="$$PATH:$$PWD/$(VENV)/kubernetes/bin" $(RUN) -m pytest tests/etcd/kubernetes.py
@@ -116,15 +119,14 @@ $(VENV)/django/installed: Makefile tools/checks.mk pyproject.toml $(VENV)/django
 		'psycopg[binary,pool]>=3.2,<4' 'sqlalchemy[asyncio]>=2,<3'
 	@touch $@
 
-# Airflow's Celery provider 3.26 imports a name that Celery 5.7 has removed.
 $(VENV)/airflow/installed: Makefile tools/checks.mk pyproject.toml | $(RUN)
-	$(RUN) -m venv $(@D)
+	$(SYSTEM_PYTHON) -m venv $(@D)
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check \
-		--editable '.[celery]' 'apache-airflow[celery]==3.4.1' 'celery<5.7'
+		--editable '.[celery]' 'apache-airflow[celery]==3.4.1'
 	@touch $@
 
 $(VENV)/protocol/made: Makefile tools/checks.mk | $(RUN)
-	$(RUN) -m venv $(VENV)/protocol
+	$(SYSTEM_PYTHON) -m venv $(VENV)/protocol
 	$(VENV)/protocol/bin/python -m pip install --quiet --disable-pip-version-check \
 		grpcio-tools==1.74.0 setuptools
 	touch $@

@@ -91,8 +91,7 @@ def lowest(project: dict) -> list[str]:
 
 def main() -> int:
     if sys.version_info[:2] > NEWEST_PYTHON:
-        print("lowest versions: NOT TRIED, because this Python is younger than they are")
-        return 0
+        sys.exit("the lowest versions need Python 3.13 or older: set SYSTEM_PYTHON for make")
     environment = Path(sys.argv[1])
     versions = lowest(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"])
     python = environment / "bin" / "python"

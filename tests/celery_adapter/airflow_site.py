@@ -88,7 +88,8 @@ class Airflow(contextlib.ExitStack):
         until(check, what, seconds=5 * PATIENCE, pause=0.5)
 
     def query(self, statement):
-        with contextlib.closing(sqlite3.connect(self.home / "airflow.db", PATIENCE)) as database:
+        database = sqlite3.connect(self.home / "airflow.db", timeout=PATIENCE)
+        with contextlib.closing(database):
             return database.execute(statement).fetchall()
 
     def notes(self):
