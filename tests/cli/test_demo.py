@@ -141,6 +141,21 @@ def running_demo(temporary: Path) -> Iterator[Process]:
         yield process
 
 
+def test_child_is_awaited_again_after_a_cancelled_wait(tmp_path, monkeypatch):
+    monkeypatch.setattr(processes, "BOOT", "input()")
+
+    async def main():
+        child = processes.Child("a", None, tmp_path / "log", asyncio.Future())
+        await child.start()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(child.wait(), 0.001)
+        child.send_signal(signal.SIGKILL)
+        await child.wait()
+        assert (child.pid, child.state) == (None, processes.ProcessState.DOWN)
+
+    asyncio.run(main())
+
+
 @pytest.mark.slow
 def test_sigint_stops_demo_and_removes_its_files(temporary: Path) -> None:
     with running_demo(temporary) as process:

@@ -134,7 +134,8 @@ class Cluster:
 
     async def found(self) -> None:
         """Start all processes; the first begins a new cluster, the others are added to it."""
-        await asyncio.gather(*(member.process.start() for member in self.members))
+        for member in self.members:
+            await member.process.start()
         for member in self.members:
             await until(f"member {member.id} failed to start", START_TIMEOUT_SECONDS, member.status)
         first, *others = self.members
@@ -246,4 +247,5 @@ class Cluster:
         for member in self.members:
             member.process.send_signal(signal.SIGKILL)
         await asyncio.gather(*(member.process.wait() for member in self.members))
-        await asyncio.gather(*(member.process.start() for member in self.members))
+        for member in self.members:
+            await member.process.start()

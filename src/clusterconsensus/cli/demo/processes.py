@@ -140,7 +140,7 @@ class Child:
     async def wait(self) -> None:
         """Wait for the process to exit, if it is running."""
         if self._watch is not None:
-            await self._watch
+            await asyncio.wait([self._watch])  # a cancellation must not end the watch
 
 
 def free_ports(count: int, rng: random.Random) -> list[int]:

@@ -144,7 +144,8 @@ class Supervisor:
         for name, address in self._cluster.dashboards.items():
             self._report_event(f"admin page of {name}: http://{address}/")
         scene.phase = "writing"
-        await asyncio.gather(*(writer.start() for writer in self._writers))
+        for writer in self._writers:
+            await writer.start()
         began = time.monotonic()
         await until("no transfer was acknowledged", FAILOVER_TIMEOUT_SECONDS, self._first_write)
         self._report_event(f"{WRITERS} writers move money, {LANES} transfers at a time each")
