@@ -1,9 +1,11 @@
 """A module-level store under uWSGI, which forks in C. Two builds are tested."""
 
 import contextlib
+import glob
 import os
 import signal
 import sys
+import sysconfig
 
 import pytest
 
@@ -84,6 +86,9 @@ class Site:
 def site(request, tmp_path):
     if request.param == "debian" and sys.base_prefix != "/usr":
         pytest.skip("Debian's plugin works only with Debian's Python")
+    folders = sysconfig.get_config_vars("LIBDIR", "LIBPL")
+    if not any(glob.glob("libpython3*", root_dir=each) for each in folders):
+        pytest.skip("uWSGI needs libpython, which this build of Python lacks")
     require(BUILDS[request.param])
     with contextlib.closing(Ports()) as ports:
         yield Site(BUILDS[request.param], tmp_path, ports)
