@@ -141,6 +141,7 @@ def running_demo(temporary: Path) -> Iterator[Process]:
         yield process
 
 
+@pytest.mark.essential
 def test_child_is_awaited_again_after_a_cancelled_wait(tmp_path, monkeypatch):
     monkeypatch.setattr(processes, "BOOT", "input()")
 
