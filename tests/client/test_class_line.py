@@ -4,7 +4,6 @@ import asyncio
 import math
 from concurrent.futures import ThreadPoolExecutor
 
-import msgspec
 import pytest
 
 from clusterconsensus import (
@@ -20,7 +19,6 @@ from clusterconsensus.calls import Permission
 from clusterconsensus.client import Client, class_lines, failover, line_dialer
 from clusterconsensus.client.submit_window import WINDOW
 from clusterconsensus.runtime import applier
-from clusterconsensus.runtime.clients import client_access
 from clusterconsensus.runtime.clients.class_line_server import ClassLineServer
 from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
 from clusterconsensus.transport import line_frames
@@ -322,19 +320,6 @@ async def test_proxy_sees_every_request(shops):
         while sum(upgrades) == 0 or total < 20:
             total = await client.call(Shop.add)
     assert (sum(seen), sum(upgrades), shops.groups) == (total, 1, [])
-
-
-@with_shops
-async def test_no_call_uses_a_line_below_its_feature_level(shops):
-    await shops.start()
-    client = await shops.client()
-    shops.monkeypatch.setattr(client_access, "CLASS_LINE_LEVEL", 1000)
-    assert await client.call(Shop.add) == 1
-    assert (shops.http, shops.groups) == (["submit"], [])
-    cluster = client._channel.failover.cluster
-    cluster.info = msgspec.structs.replace(cluster.info, feature_level=9)
-    assert await client.read(Shop.sum) == 1
-    assert shops.http == ["submit", "read"]
 
 
 @pytest.mark.parametrize("threads", [1, pytest.param(20, marks=pytest.mark.slow)])

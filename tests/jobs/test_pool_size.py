@@ -25,7 +25,7 @@ class Pool(pool_parent._Pool):
 
     def load(self, *children):
         for each in children or self._children:
-            each.is_ready, each.can_retire, each.started_at = True, True, self.now
+            each.is_ready, each.started_at = True, self.now
 
     def tick(self, child, is_running=True):
         child.run, child.busy_since = ({}, self.now) if is_running else (None, float("inf"))

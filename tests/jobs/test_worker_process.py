@@ -268,7 +268,7 @@ async def test_child_describes_its_program_and_is_silent_while_idle(cluster, wor
     worker.hear(b"null\n")
     await serving
     program = {"queues": 1, "schedules": 2, "stop_seconds": GRACE + CLOSE_SECONDS + 1}
-    start = {"started": program, "can_retire": True, "members": ["2fff"], "max_lateness": 50}
+    start = {"started": program, "members": ["2fff"], "max_lateness": 50}
     start["ticks_per_window"] = pytest.approx(50 / 50 + 50 / 70)
     assert worker.reports() == [{"run": None} | each for each in ({}, start, {"is_exiting": True})]
 

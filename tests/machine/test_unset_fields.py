@@ -1,29 +1,20 @@
 """A method gets a pydantic model with the caller's values, and with the caller's unset fields."""
 
 import asyncio
-import os
-import sys
 from types import SimpleNamespace
 from uuid import UUID, uuid4
 
 import pytest
 from pydantic import BaseModel, Field
 
-from clusterconsensus import InvalidChangeError, Machine, MethodCall, outbox, sync
-from clusterconsensus.codec import MsgpackCodec
-from clusterconsensus.feature_levels import UNSET_LEVEL
+from clusterconsensus import InvalidChangeError, Machine, MethodCall, outbox
 from clusterconsensus.machine import call, query
-from clusterconsensus.runtime.change_encoder import ChangeEncoder, LevelTooLowError
 from tests.client.typed_helpers import serving
-from tests.harness.ports import Ports
-from tests.harness.processes import Process
 from tests.machine.defaults import logged, taking
 from tests.machine.deploys import LOG_ONLY, form_cluster
 from tests.machine.helpers import NOW, restarted, through
 from tests.participant.helpers import cluster, run
 from tests.runtime.duties.outbox_world import simulate
-from tests.support.patience import PATIENCE
-from tests.system.cluster_lifecycle.releases import ALL_RELEASES, unpacked
 
 
 class Patch(BaseModel):
@@ -133,16 +124,6 @@ def test_models_in_json_with_text_keys_keep_their_unset_fields():
     assert machine.apply(change, NOW)[0][17].model_fields_set == {"name"}
 
 
-def test_unset_fields_are_logged_only_if_all_members_understand_them():
-    codec = MsgpackCodec()
-    _, change = call(People(), People.add, [Patch()], {})
-    encoder = ChangeEncoder(People(), codec, 1000, lambda: UNSET_LEVEL - 1)
-    with pytest.raises(LevelTooLowError):  # a member that has just started may be wrong
-        encoder.encode(change, "change")
-    [data], _ = encoder.encode_batch([change], is_level_known=True)
-    assert codec.decode_change(data) == [*change[:2], {}]
-
-
 def test_commit_event_shows_only_the_callers_arguments():
     _, change = call(People(), People.add, [Patch(name="a")], {})
     event = MethodCall(change, People())
@@ -168,41 +149,3 @@ def test_malformed_list_of_unset_fields_is_rejected(unset):
     machine = taking(Patch)
     with pytest.raises(InvalidChangeError):
         machine.apply(logged(machine, [{}], {"(unset)": unset}), NOW)
-
-
-OLD_MEMBER = """
-import sys, threading, uuid, pydantic
-from clusterconsensus import Machine, query, sync
-from clusterconsensus.transport.http import HttpTransport
-
-class Patch(pydantic.BaseModel):
-    name: str | None = None
-    email: str | None = None
-    id: uuid.UUID
-
-class People(Machine):
-    @query
-    def given(self, *patches: Patch, **named) -> list[list[str]]:
-        return [sorted(each.model_fields_set) for each in patches] + [*map(list, named)]
-
-_, address, directory = sys.argv
-options = dict(members={"a": address}, directory=directory, transport=HttpTransport(address))
-with sync.Participant(cluster="shop", member="a", state=People(), **options):
-    threading.Event().wait()
-"""
-
-
-@pytest.mark.slow
-def test_member_of_0_16_0_gets_the_call_without_its_unset_fields(tmp_path, tmp_path_factory):
-    *_, last = (each for each in ALL_RELEASES if each.level < UNSET_LEVEL)
-    release = unpacked(last.commit, tmp_path_factory)
-    with Ports() as ports:
-        address = ports.take()
-        command = [sys.executable, "-c", OLD_MEMBER, address, str(tmp_path / "a")]
-        with (
-            Process(command, tmp_path / "log", env=os.environ | {"PYTHONPATH": str(release)}),
-            sync.Client(address, "shop", timeout=PATIENCE) as client,
-        ):
-            assert client.read(People.given, Patch()) == [ALL]
-            assert client.call(People.given, Patch()) == [ALL]
-            assert next(client.watch(People.given, Patch())) == [ALL]

@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 
 from clusterconsensus import machine
 from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, check_nesting
-from clusterconsensus.errors import ConsensusError, InvalidChangeError, NotAppliedError
-from clusterconsensus.feature_levels import OLDEST_MEMBER_LEVEL, UNSET_LEVEL
+from clusterconsensus.errors import ConsensusError, InvalidChangeError
+from clusterconsensus.feature_levels import OLDEST_MEMBER_LEVEL
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.state import Codec, State, hooks_of, is_built_in
 from clusterconsensus.util.clean_context import warn_of_decimal_settings
@@ -37,7 +37,7 @@ class LevelTooLowError(Exception):
 
 
 async def encode_when_known(
-    serving: Callable[[], Driver], encode: Callable[..., EncodedT], timeout: float | None
+    serving: Callable[[], Driver], encode: Callable[[], EncodedT], timeout: float | None
 ) -> tuple[EncodedT, float]:
     """Encode again once the feature level is known. Also return the rest of the timeout.
 
@@ -53,7 +53,7 @@ async def encode_when_known(
     while True:
         may_rise = serving().membership.feature_level() < OLDEST_MEMBER_LEVEL
         try:
-            return encode(is_level_known=True), left
+            return encode(), left
         except LevelTooLowError as error:
             refusal = error.refusal
         if not (may_rise and left):
@@ -93,15 +93,12 @@ class ChangeEncoder:
         # Each MessagePack container takes a byte, so short changes cannot be nested too deeply.
         self._shallow_bytes = MAX_NESTING if type(self._codec) is MsgpackCodec else 0
 
-    def encode(
-        self, change: Any, what: str, *, may_attach: bool = True, is_level_known: bool = False
-    ) -> bytes:
+    def encode(self, change: Any, what: str, *, may_attach: bool = True) -> bytes:
         """Validate and encode one change.
 
         Arguments:
             what: Names the change in error messages.
             may_attach: Whether there is room to attach defaults to a call of a ``Machine``.
-            is_level_known: Whether a low feature level is certainly the cluster's.
         """
         if self._decimal_checks:
             self._decimal_checks -= 1
@@ -136,12 +133,7 @@ class ChangeEncoder:
                 raise InvalidChangeError(f"{what}: {error}: {_shortened(change)}") from error
         if self._machine is not None:
             room = self._max_bytes if may_attach else 0
-            logs_unset = machine.keeps_unset(self._machine, decoded)
-            if logs_unset and self._feature_level() < UNSET_LEVEL:
-                if not is_level_known:
-                    raise LevelTooLowError(NotAppliedError("the feature level is not known yet"))
-                logs_unset = False  # all fields arrive as set, as the older members expect
-            data = machine.screen(self._machine, self._codec, data, room, logs_unset=logs_unset)
+            data = machine.screen(self._machine, self._codec, data, room)
             if len(data) > self._max_bytes:
                 raise InvalidChangeError(
                     f"{what} has {len(data)} bytes encoded with its defaults; max_change_bytes is "
@@ -150,23 +142,18 @@ class ChangeEncoder:
         return data
 
     def encode_batch(
-        self, changes: Sequence[Any], *, may_attach: bool = True, is_level_known: bool = False
+        self, changes: Sequence[Any], *, may_attach: bool = True
     ) -> tuple[list[bytes], int]:
         """Validate and encode an atomic batch, and return it with its size in bytes."""
         data = [
-            self.encode(
-                change,
-                f"change {index} of the batch",
-                may_attach=may_attach,
-                is_level_known=is_level_known,
-            )
+            self.encode(change, f"change {index} of the batch", may_attach=may_attach)
             for index, change in enumerate(changes)
         ]
         # Count the framing too, or many small changes could exceed the message size limit.
         size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
         if size > self._max_bytes:
             if may_attach and self._machine is not None:
-                return self.encode_batch(changes, may_attach=False, is_level_known=is_level_known)
+                return self.encode_batch(changes, may_attach=False)
             raise InvalidChangeError(
                 f"the batch of {len(data)} changes has {size} bytes encoded; max_change_bytes is "
                 f"{self._max_bytes}"

@@ -44,7 +44,7 @@ NOT_SENT = {"shared", "directory_timeout", "transport", "beside", "event_handler
 CONFIG = MemberConfig(**ARGUMENTS)
 
 MESSAGES = {
-    "Hello": "generation pid group is_new network can_offer",
+    "Hello": "generation pid group is_new network",
     "Offer": "type=offer",
     "Attached": "type=attached pid generation must_yield",
     "Lost": "type=lost",
@@ -55,7 +55,7 @@ MESSAGES = {
     "Log": "type=log name level text",
 }
 """The keys of each message. Workers and members of other versions depend on them."""
-ADDED_LATER = {"network": "", "can_offer": False, "must_yield": False}
+ADDED_LATER = {"network": "", "must_yield": False}
 """The fields that older versions do not send, and what their absence means."""
 KINDS = (messages.Hello, messages.Offer, *typing.get_args(messages.Notice))
 
@@ -211,6 +211,5 @@ def test_worker_describes_itself_to_a_process_that_is_already_there(tmp_path):
         "pid": os.getpid(),
         "group": os.getpgrp(),
         "network": messages.network(),
-        "can_offer": True,
     }
     assert asyncio.run(main()) == [expected | {"is_new": True}, expected | {"is_new": False}]

@@ -43,6 +43,7 @@ ALL_RELEASES = [
     Release(9, "e93fcd93"),  # 0.14.0
     Release(9, "f3742a15"),  # 0.15.0
     Release(9, "87848b79"),  # 0.16.0
+    Release(10, "c8a685bd"),  # 0.17.0
 ]
 """The releases before this one, oldest first. The store and ``Machine`` begin at level 3."""
 
@@ -77,7 +78,6 @@ def unpack(commit: str, place: Path) -> Path:
     if found.returncode:
         unavailable(f"this clone lacks the commit {commit}: run 'git fetch --unshallow'")
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         archive.extractall(place)
     return place / "src"
 

@@ -1,4 +1,4 @@
-"""A class's clients use HTTP during a rolling upgrade, and lines once it is complete."""
+"""A class's clients use lines to the members of both releases during a rolling upgrade."""
 
 import asyncio
 from functools import partial
@@ -7,7 +7,7 @@ import pytest
 
 from clusterconsensus import sync
 from clusterconsensus.client import Client
-from clusterconsensus.feature_levels import CLASS_LINE_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from tests.store.shared.lines import record_http
 from tests.support.patience import PATIENCE, eventually
 from tests.system.cluster_lifecycle.children import SOURCE, with_source
@@ -17,9 +17,7 @@ from tests.system.cluster_lifecycle.till import Till
 
 
 @pytest.mark.slow
-def test_clients_move_from_http_to_lines_and_apply_each_call_once(
-    tmp_path, tmp_path_factory, monkeypatch
-):
+def test_clients_keep_using_lines_and_apply_each_call_once(tmp_path, tmp_path_factory, monkeypatch):
     async def sell(call, read):
         sales.append(sale := await call(Till.sell))
         assert await read(Till.total) >= sale[0]
@@ -38,14 +36,16 @@ def test_clients_move_from_http_to_lines_and_apply_each_call_once(
         async def has_lines():
             return not await count_http()
 
+        async def has_risen():
+            return (await client.status())["feature_level"] == FEATURE_LEVEL
+
         def restart(name):
             served.stop(name)
             served.start(name)
 
         async with client:
             for name in "abc":
-                for _ in range(10):  # busy enough for a line
-                    assert await count_http() >= 8
+                await eventually(has_lines)
                 restarting = asyncio.create_task(asyncio.to_thread(restart, name))
                 try:
                     while not restarting.done():
@@ -54,7 +54,7 @@ def test_clients_move_from_http_to_lines_and_apply_each_call_once(
                 finally:
                     await restarting
             await eventually(has_lines)
-            assert (await client.status())["feature_level"] >= CLASS_LINE_LEVEL
+            await eventually(has_risen)
             assert await client.read(Till.total) == len(sales)
 
     sales, http = [], record_http(monkeypatch)

@@ -10,8 +10,8 @@ from pathlib import Path
 from tests.harness.processes import ROOT
 from tests.system.rehearsal.commands import StepError, run
 
-FIRST_RELEASE = "87848b79"  # 0.16.0
-FIRST_LEVEL = 9
+FIRST_RELEASE = "c8a685bd"  # 0.17.0
+FIRST_LEVEL = 10
 SHOP = Path(__file__).with_name("shop")
 
 

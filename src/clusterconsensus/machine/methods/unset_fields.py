@@ -1,8 +1,7 @@
 """Carries the unset fields of a call's pydantic models (``codec.unset``) to the method.
 
-They are one more named argument of the call, from ``UNSET_LEVEL`` on. An attachment would not do:
-equal calls of a group share one, and it is dropped if it is too large. A client sends them as a
-fourth item instead, which 0.16.0 rejects even if the method takes ``**kwargs``.
+They are one more named argument of the call. An attachment would not do: equal calls of a group
+share one, and it is dropped if it is too large. A client sends them as a fourth item instead.
 """
 
 from __future__ import annotations

@@ -462,7 +462,7 @@ class Dispatcher:
         method = getattr(type(self._machine), self._outbox.method)
         try:
             _, change = call(self._machine, method, (key, performed.item, performed.result), {})
-            return self._encoder.encode(change, "the call with the result", is_level_known=True)
+            return self._encoder.encode(change, "the call with the result")
         except InvalidChangeError as error:
             raise _AttemptError(
                 "its result has the wrong type or is too large, so it cannot be recorded",

@@ -59,8 +59,6 @@ class Hello(msgspec.Struct, frozen=True):
     """Whether its store is starting, rather than reconnecting."""
     network: str = ""
     """Its network namespace, or "" if that is unknown."""
-    can_offer: bool = False
-    """Always set: the member process of 0.16.0 sends ``Wanted`` only if it is."""
 
 
 class Offer(msgspec.Struct, frozen=True, tag="offer"):
