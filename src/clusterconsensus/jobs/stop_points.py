@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 _OPERATIONS = ("CALL", "FOR_ITER")
 """Prefixes of instructions that start an operation, which could fail by itself."""
-_STATEMENT_ENDS = ("POP_TOP", "STORE_", "RETURN_VALUE", "RETURN_CONST")
+_STATEMENT_ENDS = ("POP_TOP", "STORE_", "RETURN_VALUE")
 """Prefixes of the instructions that end a simple statement."""
 _ENDS_LOOKAHEAD = re.compile("CALL|JUMP_BACKWARD$|RAISE|RERAISE|RETURN")
 """Matches the instructions at which the search for an upcoming guard ends."""

@@ -68,10 +68,6 @@ class LoopAffinity:
             WrongLoopError: the caller runs in another event loop or thread.
             ParticipantClosedError: this is a forked child.
         """
-        # Before Python 3.12, getting the running loop costs a system call. A thread can run only
-        # one loop, so this check is enough.
-        if get_ident() == self._thread_id and self._loop.is_running():
-            return
         running = asyncio._get_running_loop()
         if running is self._loop:
             return

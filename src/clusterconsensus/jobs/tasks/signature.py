@@ -7,7 +7,6 @@ from positions, so the record also counts the arguments that the caller passed b
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -141,8 +140,7 @@ def _argument_type(function: Function, parameter: Parameter) -> Any:
     # msgspec does not support ``Raw`` in a union, even within ``Annotated``.
     is_raw = getattr(kind, "__origin__", kind) is Raw
     if parameter.default is None and not is_raw:  # as in ``name: str = None``
-        with contextlib.suppress(TypeError):  # Python 3.11 needs hashable metadata
-            return Optional[kind]  # noqa: UP045 - not every annotation supports ``|``
+        return Optional[kind]  # noqa: UP045 - not every annotation supports ``|``
     return kind
 
 

@@ -13,7 +13,7 @@ from threading import get_ident
 from types import GetSetDescriptorType
 from typing import Any, Protocol
 
-_MISSING = object()
+_MISSING = sentinel("_MISSING")
 
 
 class Opener(Protocol):

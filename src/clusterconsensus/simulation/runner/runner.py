@@ -185,6 +185,4 @@ def _in_time(numbers: Iterable[int], ends: float) -> Iterator[int]:
 
 def default_jobs() -> int:
     """Return the number of cores available to this process."""
-    if hasattr(os, "sched_getaffinity"):
-        return max(1, len(os.sched_getaffinity(0)))
-    return max(1, os.cpu_count() or 1)
+    return os.process_cpu_count() or 1

@@ -461,6 +461,8 @@ def _end(task: asyncio.Task[Any]) -> None:
     """
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # asyncio's own
     coroutine = task.get_coro()
+    if coroutine is None:  # an eager task that has ended
+        return
     for _ in range(100):
         try:
             coroutine.throw(Killed())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
 
@@ -12,11 +12,7 @@ from clusterconsensus.store.caller.arguments import Duration, duration
 
 def signature_of(function: Callable[..., object], **options: Any) -> inspect.Signature:
     """Return a signature, even if its annotations name what only type checkers import."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        options["annotation_format"] = annotationlib.Format.FORWARDREF
-    return inspect.signature(function, **options)
+    return inspect.signature(function, annotation_format=Format.FORWARDREF, **options)
 
 
 def check_parameters(job: Callable[..., object], argument: str) -> None:
