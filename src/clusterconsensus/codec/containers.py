@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from types import GenericAlias
 from typing import Any, get_args, get_origin
 
-COLLECTIONS: dict[Any, Any] = {deque: list, Counter: dict, OrderedDict: dict, defaultdict: dict}
-"""The built-in type that represents each of them."""
+from clusterconsensus.codec.kinds import COLLECTIONS as COLLECTIONS
+from clusterconsensus.codec.kinds import ITERABLES
 
 
 def any_collection(kinds: Iterable[Any]) -> bool:
@@ -20,6 +20,8 @@ def plain_annotation(annotation: Any) -> Any:
     """Return ``list[int]`` for ``deque[int]`` and so on, and any other annotation unchanged."""
     kind = get_origin(annotation) or annotation
     arguments = get_args(annotation)
+    if kind in ITERABLES:
+        return GenericAlias(list, arguments or (Any,))
     if kind not in COLLECTIONS:
         return annotation
     if kind is Counter:

@@ -12,11 +12,14 @@ from typing import Any
 
 import msgspec
 
+from clusterconsensus.codec.annotations import class_of
 from clusterconsensus.codec.canonical import canonical
+from clusterconsensus.codec.containers import collection, plain_annotation
+from clusterconsensus.codec.kinds import COLLECTIONS
 from clusterconsensus.codec.models import (
     dump_scalar,
-    is_text_type,
     load_model,
+    load_text_or_model,
     model_fields,
     require_model,
 )
@@ -47,8 +50,16 @@ def convert(data: Any, annotation: Any) -> Any:
 
 def convert_at_level_7(data: Any, annotation: Any) -> Any:
     """Convert like ``models.convert``, but build no collection, as at feature levels 5 to 7."""
-    return msgspec.convert(data, annotation, dec_hook=_load_at_level_7)
+    return msgspec.convert(data, annotation, dec_hook=load_text_or_model)
 
 
-def _load_at_level_7(kind: Any, data: Any) -> Any:
-    return kind(data) if type(data) is str and is_text_type(kind) else load_model(kind, data)
+def convert_at_level_10(data: Any, annotation: Any) -> Any:
+    """Convert like ``models.convert``, but leave an ``Iterable`` as it is, as at levels 8 to 10."""
+    return msgspec.convert(data, annotation, dec_hook=_load_at_level_10)
+
+
+def _load_at_level_10(kind: Any, data: Any) -> Any:
+    origin = class_of(kind)
+    if origin in COLLECTIONS and not isinstance(data, origin):
+        return collection(kind, convert_at_level_10(data, plain_annotation(kind)))
+    return load_text_or_model(kind, data)

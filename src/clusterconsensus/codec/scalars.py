@@ -8,9 +8,8 @@ from typing import Any
 
 import msgspec
 
+from clusterconsensus.codec.kinds import BINARY as BINARY
 from clusterconsensus.codec.nesting import SIMPLE, TEXTS
-
-BINARY = (bytes, bytearray, memoryview)
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
