@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from functools import cached_property
 from typing import Any
 
@@ -45,7 +44,7 @@ class MethodCall(list[Any]):
             method, (args, named) = clean_context().run(resolve, self._machine, self._change)
         except Exception:  # the call was invalid, which its result already reports
             return {}
-        bound = inspect.signature(method.function).bind(*args, **named)
+        bound = method.python_signature.bind(*args, **named)
         bound.apply_defaults()
         return dict([*bound.arguments.items()][1:])  # without ``self``
 

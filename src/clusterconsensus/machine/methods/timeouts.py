@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import Any
 
 from clusterconsensus.errors import InvalidChangeError
+from clusterconsensus.util.annotations import bare_signature
 
 NAMES = ("timeout", "call_timeout")
 """The second serves a method that has a parameter with the first name."""
@@ -16,7 +17,7 @@ NAMES = ("timeout", "call_timeout")
 @lru_cache(maxsize=1024)
 def _free_names(function: Callable[..., Any]) -> tuple[str, ...]:
     """Return the names of a call's timeout that the method does not accept itself."""
-    parameters = inspect.signature(function).parameters
+    parameters = bare_signature(function).parameters
     if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
         return ()
     return tuple(name for name in NAMES if name not in parameters)

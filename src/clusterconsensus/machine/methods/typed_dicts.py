@@ -40,7 +40,7 @@ def of_argument(method: Method, step: int | str) -> Choices:
     """Return the types of an argument, by index or name; none if no ``TypedDict`` can occur."""
     if not _all_of(method):
         return []
-    _, *parameters = inspect.signature(method.function).parameters.values()
+    _, *parameters = method.python_signature.parameters.values()
     variadic = (
         inspect.Parameter.VAR_POSITIONAL if type(step) is int else inspect.Parameter.VAR_KEYWORD
     )
