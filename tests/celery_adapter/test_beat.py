@@ -1,9 +1,7 @@
 """Any number of beats send each tick at most once."""
 
 import random
-import sys
 from datetime import UTC, datetime, timedelta
-from importlib.util import find_spec
 from unittest.mock import Mock
 
 import pytest
@@ -21,8 +19,6 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.store import RequestTooLargeError
 from tests.celery_adapter.backend_support import application, fail_next
-from tests.harness.commands import run_process
-from tests.harness.processes import ROOT
 from tests.support.error_table import example
 
 START = datetime(2030, 1, 1, 23, 57, 30, tzinfo=UTC)
@@ -168,17 +164,6 @@ def test_key_expires_only_if_its_entry_was_removed(hosts, store):
 def test_backend_without_expiry_gets_its_cleanup(hosts, monkeypatch):
     monkeypatch.setattr("clusterconsensus.celery.backend.Backend.supports_autoexpire", False)
     assert "celery.backend_cleanup" in hosts.start().schedule
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(
-    sys.version_info >= (3, 12) and not find_spec("django_celery_beat"),
-    reason="the test extras install django-celery-beat only on Python 3.11",
-)
-def test_scheduler_for_django_celery_beat_passes_its_tests():
-    command = [sys.executable, "-m", "pytest", "-q", "tests/celery_adapter/django_beats.py"]
-    done = run_process(command, cwd=ROOT, capture_output=True, text=True, timeout=280)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_beat_reads_only_when_due_and_then_waits_for_an_outage(hosts, monkeypatch):

@@ -28,7 +28,7 @@ def certs(*arguments: str | Path) -> int:
 
 
 def strict(tls: Tls, *, is_server: bool) -> ssl.SSLContext:
-    """Apply the strict verification that is the default from Python 3.13 on."""
+    """Apply the strict verification of Python's default context."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     context.verify_mode = ssl.CERT_REQUIRED

@@ -4,7 +4,6 @@ import asyncio
 import gc
 import math
 import socket
-import sys
 from contextlib import aclosing, asynccontextmanager, suppress
 
 import pytest
@@ -350,21 +349,6 @@ def test_close_ends_an_abandoned_handshake_and_begins_no_other(late_member, has_
             await until(lambda: gate.ended == 1 + has_later_call)
             assert len(gate.passes) == gate.ended
 
-    run(main())
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 13), reason="a task factory must accept keywords")
-def test_dial_works_with_a_task_factory_that_takes_no_context(tmp_path):
-    async def main():
-        loop = asyncio.get_running_loop()
-        async with (
-            listening(echo, tls=tls, lifespan=False) as held,
-            aclosing(HttpConnector([held.address], "shop", tls)) as connector,
-        ):
-            loop.set_task_factory(lambda loop, coroutine: asyncio.Task(coroutine, loop=loop))
-            assert (await fetch(connector, held.address)).status == 200
-
-    tls = write(tmp_path, names_of("a"))
     run(main())
 
 

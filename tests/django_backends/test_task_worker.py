@@ -445,7 +445,6 @@ def test_discovered_queue_gets_its_turn_although_each_process_runs_one_task(site
     assert site.logged("running schedule") == site.logged("ERROR") == 0
 
 
-# On Python 3.11, patching in settings.py deadlocks Django's import of that module.
 MANAGE_UNDER_GEVENT = """
 from gevent import monkey
 monkey.patch_all()

@@ -13,7 +13,7 @@ def fetch(url):
         with opener.open(url, timeout=PATIENCE) as response:
             return response.read()
     except urllib.error.HTTPError as error:
-        error.close()  # from Python 3.14 on, it warns otherwise
+        error.close()  # it warns otherwise
     except OSError:
         pass
     return None

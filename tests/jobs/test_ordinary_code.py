@@ -1,7 +1,6 @@
 """Values and annotations that ordinary programs have."""
 
 import dataclasses
-import sys
 
 import pydantic
 import pytest
@@ -72,7 +71,6 @@ def register():
 """
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions evaluate annotations")
 def test_deferred_annotations_may_name_what_only_type_checkers_import(store):
     names = {"jobs": Jobs(store), "dataclasses": dataclasses, "seen": [], "__name__": __name__}
     exec(DEFERRED, names)

@@ -1,4 +1,4 @@
-"""Where a stop lands from Python 3.12 on, and what it leaves behind."""
+"""Where a stop lands, and what it leaves behind."""
 
 import inspect
 import itertools
@@ -19,8 +19,6 @@ from tests.jobs import stoppable
 from tests.jobs.stop_oracle import faults
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import until
-
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitoring")
 
 LOOPS = [
     "while True: pass",

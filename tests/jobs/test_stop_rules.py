@@ -16,8 +16,6 @@ from clusterconsensus.jobs.thread_stop import PATIENCE_SECONDS, JobStopped, Thre
 from clusterconsensus.store import Entry
 from tests.jobs.stop_oracle import faults
 
-needs_monitoring = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitoring")
-
 
 @pytest.fixture
 def clock(monkeypatch):
@@ -56,7 +54,6 @@ def places_where(check):
     return found
 
 
-@needs_monitoring
 def test_stop_waits_for_a_cleanup_always_and_for_an_entry_or_a_handler_briefly(clock):
     stop = ThreadStop(allows := Mock(return_value=False))
     assert (places_where(stop._raise_if_safe), stop.was_raised) == ([], False)
@@ -134,7 +131,6 @@ def test_monitoring_takes_only_a_free_id_and_is_reset_in_a_fork(monkeypatch, tak
         system.register_at_fork.assert_called_once_with(after_in_child=thread_stop._pending.clear)
 
 
-@needs_monitoring
 def test_callback_stops_its_thread_once_and_is_disabled_beyond_its_budget(monkeypatch):
     def responses(offset):
         return [thread_stop._on_instruction(code, offset) for _ in range(3)]
@@ -152,7 +148,6 @@ def test_callback_stops_its_thread_once_and_is_disabled_beyond_its_budget(monkey
     assert stop._raise_if_safe.call_args.args[0][0].f_code is responses.__code__
 
 
-@needs_monitoring
 def test_stop_can_precede_an_acquisition_but_not_separate_it_from_its_guard():
     def job(pool):
         connection = pool.acquire()
@@ -167,7 +162,6 @@ def test_stop_can_precede_an_acquisition_but_not_separate_it_from_its_guard():
     assert [each.opname for each in steps if each.offset in points.safe] == ["CALL"]
 
 
-@needs_monitoring
 def test_safe_points_of_nested_blocks_agree_with_the_syntax_tree():
     source = """
 def job(items, lock):

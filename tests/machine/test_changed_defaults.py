@@ -483,7 +483,6 @@ def test_defaultdict_whose_keys_follow_the_hash_order_is_unchanged(define):
         unattached(one, other, ORDER)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the syntax of type parameters")
 def test_bound_may_exist_only_for_type_checkers(define):
     box = "@dataclasses.dataclass\nclass Box[T: Missing]:\n    item: T"
     app = define("struct", "int", box, "Box[int]")

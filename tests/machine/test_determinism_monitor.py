@@ -308,7 +308,6 @@ except OverflowError:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.version_info < (3, 13), reason="older versions have no limit")
 def test_calls_succeed_when_the_process_has_used_up_its_switches(tmp_path):
     with Ports() as ports:
         command = [sys.executable, "-c", WITHOUT_SWITCHES, ports.take(), tmp_path / "data"]

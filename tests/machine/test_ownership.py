@@ -706,5 +706,5 @@ def test_fingerprint_equals_that_of_the_release_without_guards(release, tmp_path
     )
     unguarded, guarded = output(FINGERPRINTED + owned).split()
     assert guarded == unguarded
-    if release.level > 4 or sys.version_info < (3, 14):  # there, level 4 also digests line numbers
+    if release.level > 4:  # level 4 also digests line numbers
         assert unguarded == released.strip()

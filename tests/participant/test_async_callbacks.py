@@ -2,7 +2,6 @@
 
 import asyncio
 import copy
-import sys
 from dataclasses import dataclass
 from typing import Any
 
@@ -102,7 +101,6 @@ def test_dropped_changes_of_mastership_still_alternate():
     run(main())
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
 def test_callbacks_continue_after_an_eager_one_that_never_waits():
     async def main():
         asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)

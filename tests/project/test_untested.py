@@ -3,8 +3,6 @@
 import signal
 import sys
 
-import pytest
-
 from tests.harness.commands import run_process
 from tools.untested.__main__ import functions, recording
 
@@ -28,7 +26,6 @@ def killed():
 PROGRAM = "import site; site.addsitedir('.'); import sample; sample.decorated(); sample.killed()"
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitoring")
 def test_functions_of_a_killed_process_count_as_entered(tmp_path):
     (tmp_path / "sample.py").write_text(MODULE)
     with recording(tmp_path, tmp_path) as log:

@@ -57,7 +57,6 @@ def no_native_thread(monkeypatch):
 def extract(minor, kind, folder):
     """Return a copy of a recorded cluster's folder, and what it is expected to hold."""
     with tarfile.open(archive_of(minor)) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         members = [each for each in archive if each.name.partition("/")[0] == kind]
         archive.extractall(folder, members)
     return folder / kind, json.loads((folder / kind / "expected.json").read_text())

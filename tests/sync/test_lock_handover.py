@@ -2,7 +2,6 @@
 
 import contextlib
 import contextvars
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -10,9 +9,6 @@ import pytest
 from clusterconsensus.sync import block
 from clusterconsensus.testing import BlockingTemporaryStore
 from tests.support.patience import PATIENCE
-
-STACK_IS_STATEMENT = sys.version_info >= (3, 15)
-"""From that version, an ``ExitStack`` looks up ``__exit__`` as a ``with`` statement does."""
 
 
 @pytest.fixture
@@ -164,7 +160,7 @@ def test_stack_that_released_early_leaves_its_threads_next_request_alone(store, 
 def test_each_stack_ends_its_own_slot_of_a_semaphore(store, threads):
     one, two, three = threads
     semaphore = store.semaphore("s", 3)
-    slots = [each(stacked, semaphore) for each in (one, two, three if STACK_IS_STATEMENT else one)]
+    slots = [each(stacked, semaphore) for each in (one, two, three)]
     for _, end in slots:
         keys = [each.key for each in semaphore.describe()]
         two(end)
@@ -182,20 +178,19 @@ def test_reentry_is_refused_only_in_the_context_of_the_entry(store, threads, for
         return end
 
     end = threads[0](enter_twice)
-    with pytest.raises(RuntimeError if STACK_IS_STATEMENT and form is stacked else TimeoutError):
+    with pytest.raises(RuntimeError if form is stacked else TimeoutError):
         threads[0](form, lock)
     threads[0](end)
     assert not lock.describe()
 
 
-def test_dropped_stack_releases_its_lock_only_where_it_is_like_a_statement(store):
+def test_dropped_stack_releases_its_lock(store):
     lock, rival = store.lock("l"), ThreadPoolExecutor(1)
     with contextlib.ExitStack() as stack:
         stack.enter_context(lock)
         stack.pop_all()
     with rival:
-        timeout = PATIENCE if STACK_IS_STATEMENT else 0
-        assert rival.submit(store.lock("l").acquire, timeout=timeout).result() == STACK_IS_STATEMENT
+        assert rival.submit(store.lock("l").acquire, timeout=PATIENCE).result()
 
 
 @pytest.mark.parametrize("form", [stacked, direct, dependency])

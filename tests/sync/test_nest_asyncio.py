@@ -39,7 +39,7 @@ except UnsupportedError as error:
 @pytest.mark.parametrize("moment", ["import", "start", "use"])
 def test_store_works_with_a_patched_asyncio_or_names_the_remedy(moment):
     output = process_output([sys.executable, "-c", PROGRAM, moment], text=True)
-    if moment == "import" and sys.version_info >= (3, 14):
+    if moment == "import":
         assert "import clusterconsensus.sync before you call nest_asyncio.apply()" in output
     else:
         assert output == "value\n"

@@ -59,9 +59,8 @@ def test_forked_child_cannot_use_parents_participant_or_sockets(
         # The child still lives, and is not in the way.
         with make(tmp_path, "a", a) as again, make(tmp_path, "b", b):
             assert again.read(lambda book: book.items["x"]) == 2
-        rest, complaints = process.communicate(timeout=PATIENCE)
+        rest, _ = process.communicate(timeout=PATIENCE)
     assert rest == "ends\n"
-    assert complaints == "" or sys.version_info >= (3, 12)  # which warns of each such fork
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-import sys
 import traceback
 
 import pytest
@@ -131,7 +130,6 @@ def test_error_that_is_no_exception_reaches_the_creator():
     asyncio.run(main())
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
 def test_eager_task_that_fails_at_once_gives_a_done_future():
     async def refuse():
         raise RefusedError

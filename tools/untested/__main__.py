@@ -66,8 +66,8 @@ def recording(source: Path, site_packages: Path) -> Iterator[Path]:
 
 def main(command: list[str]) -> int:
     """Run the command, print the list, and return the command's exit status."""
-    if not command or sys.version_info < (3, 12):
-        sys.exit("usage: python -m tools.untested COMMAND..., with Python 3.12 or newer")
+    if not command:
+        sys.exit("usage: python -m tools.untested COMMAND...")
     defined = list(functions(SOURCE))
     with recording(SOURCE, Path(sysconfig.get_path("purelib"))) as log:
         status = run_process(command, timeout=COMMAND_SECONDS, is_group=False).returncode

@@ -1,4 +1,4 @@
-"""Records the functions that a process enters. Needs Python 3.12 or newer.
+"""Records the functions that a process enters.
 
 A ``.pth`` file starts it in every process of a virtual environment. Each function is written at its
 first call, because tests kill many of their processes. Later calls cost nothing.

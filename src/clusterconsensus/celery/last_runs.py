@@ -42,7 +42,7 @@ class StoredRun:
     run: LastRun
 
 
-# Python 3.14 evaluates annotations late, when freezegun may have replaced ``datetime``.
+# Python evaluates annotations late, when freezegun may have replaced ``datetime``.
 _decode_run = msgspec.json.Decoder(LastRun).decode
 
 

@@ -115,7 +115,7 @@ class Polls:
             await asyncio.sleep(0)  # an eager task would begin before its watches have joined
             await work()
 
-        # An older task factory does not accept the argument ``context``.
+        # A task factory, such as Sentry's, must not see the caller's context either.
         task = Context().run(asyncio.create_task, work_soon(), name="watches")
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)

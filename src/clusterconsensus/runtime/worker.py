@@ -106,7 +106,7 @@ class ThreadWorker:
             if self._thread is not None:
                 self._jobs.put(job)
                 return
-        job()  # during ``atexit``, Python 3.12 cannot start threads
+        job()  # no thread can start during the finalization of Python
 
     def _run(self) -> None:
         """Run the queued jobs, until the worker is closed or has been idle for too long."""

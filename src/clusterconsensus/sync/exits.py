@@ -72,7 +72,7 @@ class ExitHook:
     def install_for_celery(self) -> None:
         """Cover the exit of a Celery child. The caller must not be the main thread.
 
-        From Python 3.14 on, a signal handler's exception there could leave Celery's lock held.
+        A signal handler's exception there could leave Celery's lock held.
         """
         if (celery := sys.modules.get("celery.signals")) is not None:
             # Move to the end, so that the application's receivers can still make calls.

@@ -25,8 +25,8 @@ MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 def unlocks_on_error(method: MethodT) -> MethodT:
     """Make sure that a method that raises has released its object's reentrant ``_lock``.
 
-    From Python 3.14 on, a signal handler can raise after ``with`` has acquired a lock and before
-    the block begins. Every other thread would then wait for that lock forever.
+    A signal handler can raise after ``with`` has acquired a lock and before the block begins.
+    Every other thread would then wait for that lock forever.
     """
 
     @wraps(method)

@@ -1,4 +1,4 @@
-"""Reads the position of another thread."""
+"""Reads the position of another thread, and pauses the garbage collector."""
 
 from __future__ import annotations
 

@@ -29,9 +29,6 @@ SLICE_OBJECTS = 4_000
 SORTED_AT_ONCE = 4096
 """Sorting holds the interpreter lock, so in any thread it blocks the event loop."""
 
-MAX_FROZEN_BY_INTERPRETER = 1_000
-"""Python 3.12 freezes a few hundred objects by itself, and ``gc.freeze`` many thousands."""
-
 _CONTAINERS = frozenset((dict, list, set))
 _IS_FREEZING_QUICK = not sysconfig.get_config_var("Py_GIL_DISABLED")
 
@@ -47,7 +44,7 @@ def promote() -> bool:
     That takes constant time, and changes no setting of the collector. It would unfreeze what the
     application has frozen, so then this returns False instead, which may take long to find out.
     """
-    if not _IS_FREEZING_QUICK or gc.get_freeze_count() > MAX_FROZEN_BY_INTERPRETER:
+    if not _IS_FREEZING_QUICK or gc.get_freeze_count():
         return False
     list(map(call, (gc.freeze, gc.unfreeze)))  # no other thread can run in between
     return True

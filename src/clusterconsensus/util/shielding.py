@@ -11,7 +11,7 @@ T = TypeVar("T")
 async def shielded(future: asyncio.Future[T]) -> T:
     """Like ``asyncio.shield``, for work whose failure matters only to the callers that still wait.
 
-    From Python 3.14 on, ``shield`` logs such a failure as an error if a caller was cancelled.
+    ``shield`` logs such a failure as an error if a caller was cancelled.
     """
     if not future.done():
         future.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -295,14 +295,9 @@ def test_change_during_the_first_barrier_needs_another(tmp_path, monkeypatch):
     served(tmp_path, scenario)
 
 
-def without_context(loop, coroutine):
-    return asyncio.Task(coroutine, loop=loop)
-
-
-@pytest.mark.parametrize("factory", [getattr(asyncio, "eager_task_factory", without_context)])
-def test_watches_work_with_the_task_factory_of_an_application(tmp_path, factory):
+def test_watches_work_with_the_task_factory_of_an_application(tmp_path):
     async def scenario(shop, client, post):
-        asyncio.get_running_loop().set_task_factory(factory)
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
         watches = [client.watch(Lots.price, 1), shop.watch(Lots.price, 1)]
         assert [await anext(watch) for watch in watches] == [0, 0]
         for price in (1, 2):

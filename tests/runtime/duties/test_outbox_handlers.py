@@ -249,7 +249,6 @@ def test_close_waits_for_a_thread_that_ends_and_abandons_one_that_hangs(tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
 def test_attempt_that_fails_at_once_frees_its_slot_with_an_eager_task_factory(tmp_path):
     async def main():
         asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)

@@ -74,8 +74,6 @@ def test_more_waiters_are_admitted_at_once_than_a_client_remembers():
 
 
 def test_cleanup_of_cancelled_task_can_wait_after_another_local_waiter():
-    """Before Python 3.11.3, an expired ``asyncio.timeout`` cancels such a task again."""
-
     async def main(rig):
         await rig.cluster("a")
         client = await rig.client()

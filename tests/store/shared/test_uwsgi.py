@@ -1,4 +1,4 @@
-"""A module-level store under uWSGI, which forks in C. Two builds are tested."""
+"""A module-level store under uWSGI, which forks in C."""
 
 import contextlib
 import glob
@@ -19,10 +19,7 @@ from tests.support.patience import PATIENCE
 from tests.support.programs import require
 from tests.sync.helpers import served, until
 
-BUILDS = {
-    "pypi": os.path.join(sys.prefix, "bin", "uwsgi"),  # `make .venv/bin/uwsgi` builds it
-    "debian": "/usr/bin/uwsgi_python{}{}".format(*sys.version_info),
-}
+UWSGI = os.path.join(sys.prefix, "bin", "uwsgi")  # `make .venv/bin/uwsgi` builds it
 
 pytestmark = pytest.mark.slow
 
@@ -82,16 +79,14 @@ class Site:
         return (self.home / "log").read_text()
 
 
-@pytest.fixture(params=BUILDS)
-def site(request, tmp_path):
-    if request.param == "debian" and sys.base_prefix != "/usr":
-        pytest.skip("Debian's plugin works only with Debian's Python")
+@pytest.fixture
+def site(tmp_path):
     folders = sysconfig.get_config_vars("LIBDIR", "LIBPL")
     if not any(glob.glob("libpython3*", root_dir=each) for each in folders):
         pytest.skip("uWSGI needs libpython, which this build of Python lacks")
-    require(BUILDS[request.param])
+    require(UWSGI)
     with contextlib.closing(Ports()) as ports:
-        yield Site(BUILDS[request.param], tmp_path, ports)
+        yield Site(UWSGI, tmp_path, ports)
 
 
 @pytest.mark.parametrize("name", WORKING)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import json
 import socket
 import threading
@@ -16,7 +15,6 @@ from typing import Any
 from tests.system.rehearsal.commands import StepError, wait_until
 from tests.system.rehearsal.plan import PATIENCE_SECONDS, Plan
 
-CLONE_NEWNET = 0x40000000
 AVOID_SECONDS = 10.0
 """How long a server that did not accept a connection is tried last."""
 CONNECT_ROUNDS = 2
@@ -116,7 +114,6 @@ class Balancer:
 
 
 async def _enter_namespace(holder: int) -> None:
-    """Move the calling thread. ``os.setns`` needs Python 3.12."""
+    """Move the calling thread."""
     with open(f"/proc/{holder}/ns/net") as namespace:  # noqa: ASYNC230 - nothing else runs yet
-        if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
-            raise OSError(ctypes.get_errno(), "setns failed")
+        os.setns(namespace, os.CLONE_NEWNET)

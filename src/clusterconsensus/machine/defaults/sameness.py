@@ -212,10 +212,10 @@ class _ClockUse:
     def detect_in(self, compute: Callable[[], object]) -> bool:
         """Return whether ``compute`` uses a clock or random numbers.
 
-        Finding out takes a run under a profiler. From Python 3.13 on, a process can switch the
-        profiler on only a limited number of times. So the runs become ever rarer, and they stop
-        when the process has used up its budget (``may_observe``). Without a run, the result is
-        whether any earlier run has found such a use.
+        Finding out takes a run under a profiler. A process can switch the profiler on only a
+        limited number of times. So the runs become ever rarer, and they stop when the process has
+        used up its budget (``may_observe``). Without a run, the result is whether any earlier run
+        has found such a use.
         """
         self._call_count += 1
         is_too_early = self._call_count < self._next_profiled_call
