@@ -4,13 +4,15 @@
 
 FIND_CONDA := command -v micromamba || command -v mamba || command -v conda
 
-# On Debian 12, this is the oldest Python that we support. Airflow, the old generator of protobuf and
-# the lowest versions of our dependencies have no builds for Python 3.15.
+# Airflow and the old generator of protobuf have no builds for Python 3.15. Neither runs this source.
 SYSTEM_PYTHON := /usr/bin/python3
+
+# 0.17.0, the last release for Airflow's Python.
+AIRFLOW_CLIENT := c8a685bd
 
 ETCD_SCHEMA := src/clusterconsensus/etcd/schema
 
-.PHONY: simulate search weekly untested celery airflow lowest kubernetes django budgets costs protocol diagrams dist bench rehearsal hosts
+.PHONY: simulate search weekly untested beat celery airflow lowest kubernetes django budgets costs protocol diagrams dist bench rehearsal hosts
 
 simulate: $(VENV)/installed-demo ## Simulate clusters under faults (options: SIMULATE="--minutes 30")
 	@$(BIN)/clusterconsensus simulate $(if $(SIMULATE),$(SIMULATE),--seeds 300)
@@ -19,11 +21,15 @@ search: $(VENV)/compiled-test $(if $(filter true,$(CI)),$(BIN)/uwsgi) ## Run the
 	SEARCH=full $(RUN) -m pytest -m "search or slow" $(if $(TESTS),$(TESTS),--durations 20 $(PARALLEL))
 
 weekly: ## Run every check that .ci/run leaves out; takes hours (Linux, root)
-	$(MAKE) --keep-going lowest kubernetes django celery airflow hosts rehearsal untested CELERY=--all REHEARSAL="$(or $(REHEARSAL),--short)" UNTESTED="test search"; \
-	others=$$?; $(MAKE) slow VENV=$(VENV)/system PYTHON=$(SYSTEM_PYTHON) && exit $$others
+	$(MAKE) --keep-going lowest kubernetes django celery airflow hosts rehearsal untested CELERY=--all REHEARSAL="$(or $(REHEARSAL),--short)" UNTESTED="test search"
 
-untested: $(VENV)/compiled-test ## Run the quick and slow tests, and list the functions that none enters (Python 3.12+)
+untested: $(VENV)/compiled-test ## Run the quick and slow tests, and list the functions that none enters
 	$(RUN) -m tools.untested $(MAKE) --keep-going $(or $(UNTESTED),test slow)
+
+# django-celery-beat has its own environment, because it would hold back the newest Django.
+beat: $(RUN) ## Test the scheduler for django-celery-beat
+	@$(MAKE) --silent --no-print-directory VENV=$(VENV)/beat PYTHON=$(RUN) $(VENV)/beat/installed-beat
+	$(VENV)/beat/bin/python -m pytest -q tests/celery_adapter/django_beats.py
 
 celery: $(VENV)/installed-test $(VENV)/servers/made ## Run a sample of Celery's own integration tests on the store (CELERY=--all)
 	PATH="$$PWD/$(VENV)/servers/bin:$$PATH" $(RUN) -m tests.celery_adapter.upstream $(CELERY)
@@ -34,7 +40,7 @@ airflow: $(VENV)/installed-test $(VENV)/airflow/installed ## Run a DAG of Airflo
 		sh -ec 'ip link set lo up; $(RUN) -m pytest tests/celery_adapter/airflow_site.py'
 
 lowest: $(RUN) ## Test with the lowest dependency versions that pyproject.toml allows
-	@$(SYSTEM_PYTHON) -m tools.lowest $(VENV)/lowest $(TESTS)
+	@$(RUN) -m tools.lowest $(VENV)/lowest $(TESTS)
 
 kubernetes: $(VENV)/installed-test $(if $(shell command -v kube-apiserver 2>/dev/null),,$(VENV)/kubernetes/made) ## Test a real kube-apiserver on three members (Linux)
 	PATH="$$PATH:$$PWD/$(VENV)/kubernetes/bin" $(RUN) -m pytest tests/etcd/kubernetes.py
@@ -76,7 +82,7 @@ dist: $(RUN) ## Build the sdist and the wheels into dist/, and run the README's 
 	@$(RUN) -m tools.dist $(VENV)/dist
 
 # Without conda or npm, the benchmark leaves out the servers that are not on the PATH. It has its own
-# environment, because RQ's scheduler installs a module `crontab` that breaks django-celery-beat.
+# environment, so that the tests do not meet the packages of the other systems.
 bench: $(RUN) $(if $(shell $(FIND_CONDA)),$(VENV)/servers/made $(VENV)/rabbitmq/made) $(if $(shell command -v npm),$(VENV)/restate/made) ## Run the benchmarks and measure this machine's limits (Linux; BENCH=--quick for a short run)
 	@$(MAKE) --silent --no-print-directory VENV=$(VENV)/bench PYTHON=$(RUN) $(VENV)/bench/installed-bench
 	@PATH="$$PWD/$(VENV)/servers/bin:$$PWD/$(VENV)/rabbitmq/bin:$$PWD/$(VENV)/restate/bin:$$PATH" $(VENV)/bench/bin/python -m bench $(BENCH)
@@ -84,19 +90,20 @@ bench: $(RUN) $(if $(shell $(FIND_CONDA)),$(VENV)/servers/made $(VENV)/rabbitmq/
 rehearsal: $(VENV)/installed-demo ## Take an application through its life under load (Linux, root; REHEARSAL=--short)
 	@$(RUN) -m tests.system.rehearsal $(REHEARSAL)
 
-hosts: $(VENV)/installed-test $(VENV)/node/made ## Run the deployment files under systemd, Docker and Kubernetes (Linux, root; HOSTS=compose)
+hosts: $(VENV)/installed-test $(VENV)/node/made $(VENV)/python/made ## Run the deployment files under systemd, Docker and Kubernetes (Linux, root; HOSTS=compose)
 	@PATH="$$PWD/$(VENV)/node/bin:$$PATH" $(RUN) -m tests.system.deployments $(HOSTS)
 
 # Programs from conda-forge, each in an environment of its own.
 CONDA_kubernetes := kubernetes-server=1.34
 CONDA_node := kubernetes=1.34 coredns
 CONDA_django := python=3.15 pip
+CONDA_python := python=3.15 pip
 CONDA_proxies := caddy=2 traefik=3
 CONDA_d2 := d2=0.7
 CONDA_servers := postgresql=18 valkey-server=9
 CONDA_rabbitmq := rabbitmq-server=4.2
 
-$(VENV)/kubernetes/made $(VENV)/node/made $(VENV)/django/made $(VENV)/d2/made $(VENV)/servers/made $(VENV)/rabbitmq/made $(VENV)/proxies/made: $(VENV)/%/made: | $(RUN)
+$(VENV)/kubernetes/made $(VENV)/node/made $(VENV)/django/made $(VENV)/python/made $(VENV)/d2/made $(VENV)/servers/made $(VENV)/rabbitmq/made $(VENV)/proxies/made: $(VENV)/%/made: | $(RUN)
 	@conda=$$($(FIND_CONDA)) || { \
 		echo "Put micromamba, mamba or conda on the PATH, to install $(CONDA_$*)." >&2; exit 1; }; \
 	rm -rf $(@D); \
@@ -119,10 +126,11 @@ $(VENV)/django/installed: Makefile tools/checks.mk pyproject.toml $(VENV)/django
 		'psycopg[binary,pool]>=3.2,<4' 'sqlalchemy[asyncio]>=2,<3'
 	@touch $@
 
-$(VENV)/airflow/installed: Makefile tools/checks.mk pyproject.toml | $(RUN)
-	$(SYSTEM_PYTHON) -m venv $(@D)
+$(VENV)/airflow/installed: tools/checks.mk | $(RUN)
+	$(SYSTEM_PYTHON) -m venv --clear $(@D)
+	git archive --prefix=client/ $(AIRFLOW_CLIENT) | tar -x -C $(@D)
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check \
-		--editable '.[celery]' 'apache-airflow[celery]==3.4.1'
+		'./$(@D)/client[celery]' 'apache-airflow[celery]==3.4.1'
 	@touch $@
 
 $(VENV)/protocol/made: Makefile tools/checks.mk | $(RUN)

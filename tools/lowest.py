@@ -21,7 +21,8 @@ from tests.harness.processes import ROOT
 TOOLS = [
     "aiohttp",
     "coverage",
-    "django-celery-beat",
+    "attrs",
+    "django-tasks",
     "freezegun",
     "gevent",
     "sentry-sdk",
@@ -55,6 +56,7 @@ TESTS = [
     "tests/celery_adapter/test_workers.py::test_tasks_that_finish_during_a_restart_by_sighup_are_acknowledged",
     "tests/cli/test_certs.py",
     "tests/codec/test_msgpack.py",
+    "tests/django_backends",
     "tests/etcd/test_http2.py",
     "tests/transport/grpc/test_calls.py",
     "tests/transport/grpc/test_members.py",
@@ -70,9 +72,6 @@ TESTS = [
     "tests/transport/test_event_loops.py",
     "tests/transport/test_tcp_tls.py",
 ]
-
-NEWEST_PYTHON = (3, 13)
-"""The oldest packages have no builds for later Python versions."""
 
 REQUIREMENT = re.compile(r"([\w-]+)>=([\d.]+)(?:,<[\d.]+)?(;.+)?")
 UNREACHED = re.compile(r"Retrying \(Retry|connection broken|timed out|name resolution", re.I)
@@ -90,8 +89,6 @@ def lowest(project: dict) -> list[str]:
 
 
 def main() -> int:
-    if sys.version_info[:2] > NEWEST_PYTHON:
-        sys.exit("the lowest versions need Python 3.13 or older: set SYSTEM_PYTHON for make")
     environment = Path(sys.argv[1])
     versions = lowest(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"])
     python = environment / "bin" / "python"

@@ -16,12 +16,11 @@ concurrency:
 
 jobs:
   test:
-    name: Python ${{ matrix.python }} on ${{ matrix.system }}
+    name: Quick tests on ${{ matrix.system }}
     strategy:
       fail-fast: false
       matrix:
         system: [ubuntu-latest, macos-latest]
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     runs-on: ${{ matrix.system }}
     timeout-minutes: 30
     steps:
@@ -31,7 +30,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
       # With CI=true, a missing program fails its tests. The Linux image has all except etcd.
       - if: runner.os == 'Linux'
         run: |

@@ -1,7 +1,7 @@
 """Unchanged Airflow runs a DAG with the guide's variables, while the master is killed.
 
-``make airflow`` installs Airflow in its own environment, and runs this file in a network namespace
-that has only loopback.
+``make airflow`` installs Airflow in its own environment, with the client of 0.17.0, and runs this
+file in a network namespace that has only loopback. The members run this source.
 """
 
 import contextlib

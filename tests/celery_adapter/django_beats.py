@@ -1,4 +1,4 @@
-"""Tests of the scheduler for django-celery-beat. ``test_beat`` runs them in their own process."""
+"""Tests of the scheduler for django-celery-beat. ``make beat`` runs them."""
 
 import cProfile
 import pstats

@@ -12,8 +12,8 @@ from tests.support.documents import read
 
 pytestmark = pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="needs a checkout")
 
-FIRST = ["check", "budgets", "test", "dist", "lowest", "costs"]
-LATER = ["slow", "test", "slow"]
+FIRST = ["check", "budgets", "test", "dist", "beat", "lowest", "costs"]
+LATER = ["slow"]
 NOT_CHECKS = "help demo serial simulate format protocol diagrams docs bench clean weekly"
 
 

@@ -14,7 +14,13 @@ DEBIAN = CACHE / "debian"
 """Holds ``root``, and ``slim.tar`` and ``full.tar``, which stand in for the images of Python."""
 
 MIRROR = os.environ.get("DEBIAN_MIRROR", "http://deb.debian.org/debian")
-SLIM = "python3-venv,python-is-python3,ca-certificates,passwd"
+PYTHON = ROOT / ".venv/python"
+"""Debian has no Python 3.15, so ``make hosts`` installs this one from conda-forge."""
+
+LINK_PYTHON = (
+    "for name in python python3; do ln -s /opt/python/bin/python3 /usr/local/bin/$name; done"
+)
+SLIM = "ca-certificates,passwd"
 COMPILER = "gcc libc6-dev"
 HOST = """
     systemd systemd-sysv dbus sudo iproute2 procps openssh-server
@@ -61,7 +67,9 @@ def built(directory, inputs, build):
 
 def prepared():
     """Return a block in which ``DEBIAN`` is ready."""
-    return built(DEBIAN, [each.encode() for each in (SLIM, COMPILER, HOST, SETUP)], _build)
+    return built(
+        DEBIAN, [each.encode() for each in (LINK_PYTHON, SLIM, COMPILER, HOST, SETUP)], _build
+    )
 
 
 def _build():
@@ -74,7 +82,8 @@ def _build():
         unused = "--exclude=./var/cache/apt --exclude=./var/lib/apt/lists --exclude=./usr/share/doc"
         return f'tar -C "$1" --one-file-system {unused} -cf "{DEBIAN}/{name}.tar" .'
 
-    hooks = [save("slim"), install(COMPILER), save("full"), install(HOST)]
+    python = [f'cp -a "{PYTHON}" "$1/opt/python"', f"chroot \"$1\" sh -ec '{LINK_PYTHON}'"]
+    hooks = [*python, save("slim"), install(COMPILER), save("full"), install(HOST)]
     run(
         *("mmdebstrap", "--variant=apt", "--dpkgopt=force-unsafe-io", f"--include={SLIM}"),
         *(f"--customize-hook={hook}" for hook in hooks),

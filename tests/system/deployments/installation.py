@@ -66,7 +66,7 @@ def _collect(files):
         needed += project["project"]["optional-dependencies"][extra]
     run(
         *(sys.executable, "-m", "pip", "download", "--dest", INSTALLED / "wheels"),
-        *("--python-version", "3.13", "--only-binary", ":all:", "flask", "gunicorn"),
+        *("--only-binary", ":all:", "flask", "gunicorn"),
         *(each for each in needed if not each.startswith("clusterconsensus")),
         seconds=900,
     )
