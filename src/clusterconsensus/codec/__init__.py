@@ -6,8 +6,7 @@ depth. The library therefore has its own nesting limit, far below that of any in
 bytes in every process (``canonical``).
 """
 
-from clusterconsensus.codec.canonical import result_encoder
-from clusterconsensus.codec.msgpack import MsgpackCodec
+from clusterconsensus.codec.msgpack import MsgpackCodec, result_encoder
 from clusterconsensus.codec.nesting import MAX_NESTING, NestingError, check_nesting
 
 __all__ = ["MAX_NESTING", "MsgpackCodec", "NestingError", "check_nesting", "result_encoder"]

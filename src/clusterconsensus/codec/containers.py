@@ -5,20 +5,23 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from types import GenericAlias
-from typing import Any, get_args, get_origin
+from typing import Any, get_args
 
+from clusterconsensus.codec.annotations import class_of
 from clusterconsensus.codec.kinds import COLLECTIONS as COLLECTIONS
 from clusterconsensus.codec.kinds import ITERABLES
+
+_COLLECTION_IDS = frozenset(map(id, COLLECTIONS))
 
 
 def any_collection(kinds: Iterable[Any]) -> bool:
     """Return whether any of some types is one of the ``COLLECTIONS``."""
-    return any(isinstance(kind, type) and kind in COLLECTIONS for kind in kinds)
+    return not _COLLECTION_IDS.isdisjoint(map(id, kinds))  # a mark may be unhashable
 
 
 def plain_annotation(annotation: Any) -> Any:
     """Return ``list[int]`` for ``deque[int]`` and so on, and any other annotation unchanged."""
-    kind = get_origin(annotation) or annotation
+    kind = class_of(annotation)
     arguments = get_args(annotation)
     if kind in ITERABLES:
         return GenericAlias(list, arguments or (Any,))
@@ -31,7 +34,7 @@ def plain_annotation(annotation: Any) -> Any:
 
 def collection(annotation: Any, items: Any = ()) -> Any:
     """Build a container. A ``defaultdict`` gets the factory that its annotation suggests."""
-    kind = get_origin(annotation) or annotation
+    kind = class_of(annotation)
     if kind is not defaultdict:
         return kind(items)
     value_type = (get_args(annotation) or [Any])[-1]

@@ -8,7 +8,8 @@ from datetime import datetime
 from enum import Enum
 from typing import Any
 
-from clusterconsensus.codec.nesting import SETS, SIMPLE, TEXTS, kinds_in
+from clusterconsensus.codec.kinds import BINARY, SEQUENCES, SETS, SIMPLE, TEXTS
+from clusterconsensus.codec.nesting import kinds_in
 
 logger = logging.getLogger("clusterconsensus.codec")
 
@@ -53,9 +54,9 @@ class ConversionWarnings:
 
 def _describe_decoded(kind: type[Any]) -> str:
     """Describe the result of decoding a type without an annotation; empty if it is equivalent."""
-    if issubclass(kind, (*SIMPLE, dict, bytearray, memoryview)):
+    if issubclass(kind, (*SIMPLE, *BINARY, dict)):
         return ""
-    if issubclass(kind, (list, tuple, *SETS)):
+    if issubclass(kind, (*SEQUENCES, *SETS)):
         return "a list"
     if issubclass(kind, (datetime, *TEXTS)):
         return "text"

@@ -140,6 +140,11 @@ SEQUENCES: tuple[type[Sequence[Any]], ...] = _containers(Shape.SEQUENCE)
 SETS: tuple[type[set[Any] | frozenset[Any]], ...] = _containers(Shape.SET)
 MAPPINGS: tuple[type[abc.Mapping[Any, Any]], ...] = _containers(Shape.MAPPING)
 
+type Mappings = tuple[type[abc.Mapping[Any, Any]], ...]
+"""The mappings that an encoding looks into: ``MAPPINGS``, or those of an earlier feature level."""
+
+LEVEL_10_MAPPINGS: Mappings = (dict,)
+
 MUTABLE_CONTAINERS = frozenset(base for base, kind in CONTAINERS.items() if kind.is_mutable)
 IMMUTABLE_CONTAINERS = frozenset(CONTAINERS) - MUTABLE_CONTAINERS
 

@@ -15,7 +15,7 @@ import msgspec
 from clusterconsensus.codec.annotations import class_of
 from clusterconsensus.codec.canonical import canonical
 from clusterconsensus.codec.containers import collection, plain_annotation
-from clusterconsensus.codec.kinds import COLLECTIONS
+from clusterconsensus.codec.kinds import COLLECTIONS, LEVEL_10_MAPPINGS
 from clusterconsensus.codec.models import (
     dump_scalar,
     load_model,
@@ -25,18 +25,24 @@ from clusterconsensus.codec.models import (
 )
 
 
+def _canonical(value: Any) -> Any:
+    return canonical(value, mappings=LEVEL_10_MAPPINGS)
+
+
 def _dump_field(value: Any) -> Any:
-    return canonical(list(value)) if isinstance(value, deque) else dump_scalar(value)
+    return _canonical(list(value)) if isinstance(value, deque) else dump_scalar(value)
 
 
 def _dump(model: Any) -> msgspec.Raw:
     require_model(model)
-    return msgspec.Raw(msgspec.msgpack.encode(canonical(model_fields(model)), enc_hook=_dump_field))
+    return msgspec.Raw(
+        msgspec.msgpack.encode(_canonical(model_fields(model)), enc_hook=_dump_field)
+    )
 
 
 def encode_canonical(value: Any) -> bytes:
     """Encode a value as MessagePack that is identical in every process."""
-    return msgspec.msgpack.encode(canonical(value), enc_hook=_dump)
+    return msgspec.msgpack.encode(_canonical(value), enc_hook=_dump)
 
 
 def convert(data: Any, annotation: Any) -> Any:

@@ -13,9 +13,9 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.codec.nesting import EXACT, TEXTS
+from clusterconsensus.codec.kinds import BINARY, EXACT, SEQUENCES, TEXTS
 from clusterconsensus.codec.records import is_record, is_root_model, values_of
-from clusterconsensus.codec.scalars import BINARY, instant, is_nan
+from clusterconsensus.codec.scalars import instant, is_nan
 
 
 def pair_members(
@@ -64,7 +64,7 @@ def _summary(value: Any) -> Hashable:
         return _summary(value.root if is_root_model(kind) else values_of(value))
     if isinstance(value, Mapping):
         return tuple(map(_summary, value.values()))
-    if isinstance(value, list | tuple):
+    if isinstance(value, SEQUENCES):
         return tuple(map(_summary, value))
     if isinstance(value, Set):
         return frozenset(map(_summary, value))

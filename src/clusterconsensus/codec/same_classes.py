@@ -5,12 +5,12 @@ It examines all records of one type together, which is many times as fast as ``r
 
 from __future__ import annotations
 
-from collections import deque
 from enum import Enum
 from itertools import chain, compress
 from typing import Any
 
-from clusterconsensus.codec.nesting import LEAVES, SETS, field_values
+from clusterconsensus.codec.kinds import LEAVES, MAPPINGS, SEQUENCES, SETS
+from clusterconsensus.codec.nesting import field_values
 from clusterconsensus.codec.records import field_names, is_model, values_of
 
 WORTHWHILE_BYTES = 256
@@ -46,12 +46,12 @@ def _parts(kind: Any, ones: list[Any], others: list[Any]) -> _Columns | None:
     if issubclass(kind, SETS):
         kinds = set(map(type, chain.from_iterable(ones))) - LEAVES
         return [] if all(issubclass(each, Enum) for each in kinds) else None
-    if issubclass(kind, dict):
+    if issubclass(kind, MAPPINGS):
         if list(map(list, ones)) != list(map(list, others)):
             return None
         values = _joined(list(map(kind.values, ones)), list(map(kind.values, others)))
         return _joined(ones, others) + values
-    if issubclass(kind, list | tuple | deque):
+    if issubclass(kind, SEQUENCES):
         return _joined(ones, others) if list(map(len, ones)) == list(map(len, others)) else None
     if is_model(kind):
         return [(list(map(values_of, ones)), list(map(values_of, others)))]

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.codec.kinds import BINARY as BINARY
-from clusterconsensus.codec.nesting import SIMPLE, TEXTS
+from clusterconsensus.codec.kinds import SIMPLE, TEXTS
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
