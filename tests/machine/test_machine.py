@@ -307,7 +307,7 @@ class Unset(Machine):
     [
         (Stray, "step is not annotated"),
         (Repository, "without type variables"),
-        (Queue, "waiting cannot be saved"),
+        (Queue, "waiting has an unsupported type: ChainMap"),
         (Unknown, "annotations of Unknown.move need"),
         (Unset, "items needs an initial value"),
     ],

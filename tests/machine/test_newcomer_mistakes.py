@@ -311,7 +311,7 @@ MISTAKES = [
     ),
     row(
         "list of a plain class",
-        Logs("Shop.items cannot be saved once it holds a Plain", "use a dataclass"),
+        Raises(SettingsError, "Shop.items has an unsupported type: Plain", "make it a dataclass"),
         attributes="items: list[Plain] = []",
     ),
     row(

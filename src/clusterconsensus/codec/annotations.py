@@ -19,6 +19,8 @@ from typing import (
     is_typeddict,
 )
 
+from msgspec import Struct
+
 from clusterconsensus.codec.records import field_names, is_model, is_named_tuple
 
 _QUALIFIERS = (Final, Required, NotRequired, ReadOnly)
@@ -168,8 +170,11 @@ def annotations_in(
 
 
 def _readable_types(cls: Any) -> list[Any]:
-    """Return the annotations of a class's fields. If one is unreadable, all count as ``Any``."""
+    """Return the annotations of a class's fields.
+
+    If one is unreadable, all count as ``Any``, and a Struct counts as having no fields.
+    """
     try:
         return list(_declared_types(cls).values())
     except Exception:  # annotations are arbitrary expressions
-        return [Any for _ in field_names(cls) or ()]
+        return [] if issubclass(cls, Struct) else [Any for _ in field_names(cls) or ()]

@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from typing import Any, Literal, Never, NoExtraItems, ReadOnly, get_args, is_typeddict
+from weakref import WeakSet
 
 from clusterconsensus.codec.annotations import (
     alternatives,
@@ -22,6 +23,9 @@ from clusterconsensus.codec.kinds import (
 )
 from clusterconsensus.codec.models import decoder
 from clusterconsensus.codec.records import is_model
+
+_checked: WeakSet[type] = WeakSet()
+"""The record types that have passed, because many attributes and parameters share them."""
 
 
 class UndefinedNameError(TypeError):
@@ -63,6 +67,8 @@ def _problem_in(annotation: Any) -> str | None:
             similar = seen.setdefault(id(cls), [])
             if each in similar or cls in (Any, Literal, ...) or is_model(cls):
                 continue
+            if isinstance(each, type) and each in _checked:
+                continue
             similar.append(each)
             if problem := _own_problem(each):
                 return place + problem
@@ -71,6 +77,7 @@ def _problem_in(annotation: Any) -> str | None:
                 pending += [(part, f"in {cls.__name__}.{key}, ") for key, part in fields]
             elif isinstance(cls, type) and kind_of(ABSTRACT.get(cls, cls)).base:
                 pending += [(part, place) for part in get_args(each)]
+    _checked.update(each for similar in seen.values() for each in similar if has_fields(each))
     return None
 
 

@@ -186,6 +186,20 @@ def is_text_type(cls: object) -> bool:
     return isinstance(cls, type) and issubclass(cls, (url, *_PATHS_AND_ADDRESSES))
 
 
+def mutable_part(value: object) -> object:
+    """Return a mutable container or record in a value, or None. Unknown types do not count."""
+    seen = {id(value)}
+    pending = [value]
+    for each in pending:  # the list grows
+        kind = kind_of(type(each))
+        if kind.is_mutable and kind.shape is not Shape.UNKNOWN:
+            return each
+        new = {id(part): part for part in kind.parts(each) if id(part) not in seen}
+        seen.update(new)
+        pending += new.values()
+    return None
+
+
 def _describe(cls: type) -> Kind:
     if cls in CONTAINERS:
         return CONTAINERS[cls]

@@ -11,6 +11,7 @@ from clusterconsensus import machine
 from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, check_nesting
 from clusterconsensus.errors import ConsensusError, InvalidChangeError
 from clusterconsensus.feature_levels import OLDEST_MEMBER_LEVEL
+from clusterconsensus.machine.methods.unset_fields import UNSET_KEY, without_unset
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.state import Codec, State, hooks_of, is_built_in
 from clusterconsensus.util.clean_context import warn_of_decimal_settings
@@ -109,7 +110,7 @@ class ChangeEncoder:
             raise InvalidChangeError(
                 f"{what} cannot be encoded: {error}: {_shortened(change)}"
             ) from error
-        if len(data) > self._max_bytes:
+        if len(data) > self._max_bytes and not self._fits_without_unset(change):
             raise InvalidChangeError(
                 f"{what} has {len(data)} bytes encoded; max_change_bytes is "
                 f"{self._max_bytes}: {_shortened(change)}"
@@ -133,13 +134,21 @@ class ChangeEncoder:
                 raise InvalidChangeError(f"{what}: {error}: {_shortened(change)}") from error
         if self._machine is not None:
             room = self._max_bytes if may_attach else 0
-            data = machine.screen(self._machine, self._codec, data, room)
+            data = machine.screen(self._machine, self._codec, data, room, self._feature_level)
             if len(data) > self._max_bytes:
                 raise InvalidChangeError(
                     f"{what} has {len(data)} bytes encoded with its defaults; max_change_bytes is "
                     f"{self._max_bytes}: {_shortened(change)}"
                 )
         return data
+
+    def _fits_without_unset(self, change: Any) -> bool:
+        """Return whether a call fits without its list of unset fields, which can be compressed."""
+        match change:
+            case [name, args, dict(named)] if self._machine is not None and UNSET_KEY in named:
+                bare = self._codec.encode_change([name, args, without_unset(named)])
+                return len(bare) <= self._max_bytes
+        return False
 
     def encode_batch(
         self, changes: Sequence[Any], *, may_attach: bool = True

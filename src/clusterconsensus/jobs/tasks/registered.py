@@ -23,12 +23,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from clusterconsensus.codec.nesting import SIMPLE
-from clusterconsensus.codec.unset import find_unset
+from clusterconsensus.codec.unset import unset_within
 from clusterconsensus.jobs import functions
 from clusterconsensus.jobs.runner import OwnLimits, Plan, Registration
 from clusterconsensus.jobs.running_job import logger
 from clusterconsensus.jobs.tasks.execution import Execution, Limits, TaskTry
-from clusterconsensus.jobs.tasks.records import Records
+from clusterconsensus.jobs.tasks.records import MAX_UNSET_BYTES, Records
 from clusterconsensus.jobs.tasks.running import (
     PermanentError,
     RetryLater,
@@ -366,7 +366,7 @@ class TaskExecution(Execution[_Call]):
             args=[],
             kwargs={},
             positional=None,
-            unset=[] if type(stored) in SIMPLE else find_unset(value),
+            unset=[] if type(stored) in SIMPLE else unset_within(value, MAX_UNSET_BYTES),
             errors=[],
         )
 

@@ -16,10 +16,10 @@ from typing import Any, Optional
 from msgspec import Raw
 
 from clusterconsensus.codec.nesting import SIMPLE
-from clusterconsensus.codec.unset import Unset, find_unset, restore_unset
+from clusterconsensus.codec.unset import Unset, restore_unset, unset_within
 from clusterconsensus.jobs.functions import Function, annotation_of, name_of, wrappers_accept
 from clusterconsensus.jobs.tasks.conversion import Conversion, ResultConversion
-from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, checked_json
+from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, MAX_UNSET_BYTES, checked_json
 from clusterconsensus.store.running.job_checks import signature_of
 from clusterconsensus.store.task_record import Record
 
@@ -74,7 +74,7 @@ class Signature:
                 checked_json(self._conversions[name].what, data)
             checked_json(f"the arguments {names} of task {self._name!r}", [unnamed, named])
         is_simple = SIMPLE.issuperset(map(type, given.values()))
-        return unnamed, named, [] if is_simple else find_unset(given)
+        return unnamed, named, [] if is_simple else unset_within(given, MAX_UNSET_BYTES)
 
     def call_of(self, record: Record) -> Arguments:
         """Return the arguments of a stored call, by position or by name as the caller passed them.
