@@ -109,7 +109,7 @@ class Process:
         self.candidate = SimpleNamespace(store=store, start_error=None)
         generation = messages.generation_of(config)
         self.roster = roster.Roster(generation)
-        self.hellos = [Hello(generation, 1, 1, False, each, True) for each in networks]
+        self.hellos = [Hello(generation, 1, 1, False, each) for each in networks]
         for hello in self.hellos:
             self.roster.add(Connection(), hello)
         self.search = placement.Search(config, self.candidate, self.roster)
