@@ -20,7 +20,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from clusterconsensus.codec.records import is_array_like, is_root_model, tag_of
+from clusterconsensus.codec.records import is_array_like, is_named_tuple, is_root_model, tag_of
 from clusterconsensus.machine.fields import (
     Field,
     Records,
@@ -96,18 +96,20 @@ def declared_in(*annotations: Any) -> list[Declared]:
     """Return the tables of the types in some annotations, also in records or in a ``Literal``."""
     record_types = record_types_in(*annotations)
     kinds = _kinds_in(*annotations, *record_types)
-    records = records_in(GenericAlias(tuple, annotations))
-    fields = tuple(field for kind in record_types for field in record_fields(kind) or ())
-    places = _places(annotations, record_types)
-    declared = [
-        each._replace(
-            table=msgspec.structs.replace(each.table, places=places.get(kind, ())),
-            fields=fields,
-            recorded_fields=tuple(records.get(kind.__name__, ())),
-        )
-        for kind in kinds
-        for each in _declared_by(kind)
-    ]
+    declared = []
+    if with_tables := list(filter(_declared_by, kinds)):
+        records = records_in(GenericAlias(tuple, annotations))
+        fields = tuple(field for kind in record_types for field in record_fields(kind) or ())
+        places = _places(annotations, record_types, with_tables)
+        declared = [
+            each._replace(
+                table=msgspec.structs.replace(each.table, places=places.get(kind, ())),
+                fields=fields,
+                recorded_fields=tuple(records.get(kind.__name__, ())),
+            )
+            for kind in with_tables
+            for each in _declared_by(kind)
+        ]
     tags = {
         kind.__qualname__: encode_default(tag) for kind in kinds for tag in tag_of(kind).values()
     }
@@ -121,19 +123,29 @@ def _kinds_in(*annotations: Any, with_fields: bool = True) -> dict[type, None]:
 
 
 def _places(
-    annotations: Iterable[Any], record_types: Iterable[type]
+    annotations: Iterable[Any], record_types: Iterable[type], kinds: Iterable[type]
 ) -> dict[type, tuple[str, ...]]:
-    """Return ``CodeTable.places`` for each class that has any."""
-    keys: dict[type, set[str]] = {}
-    without_key = [*annotations]
+    """Return ``CodeTable.places`` for each of some classes that has any."""
+    elsewhere = _kinds_in(*annotations, with_fields=False)
+    keys: dict[type, set[str]] = {kind: set() for kind in kinds if kind not in elsewhere}
     for record in record_types:
-        for field in record_fields(record) or ():
-            if issubclass(record, tuple) or is_array_like(record) or is_root_model(record):
-                without_key.append(field.annotation)
-            for kind in _kinds_in(field.annotation, with_fields=False):
-                keys.setdefault(kind, set()).add(field.key)
-    elsewhere = _kinds_in(*without_key, with_fields=False)
-    return {kind: tuple(sorted(keys[kind])) for kind in keys if kind not in elsewhere}
+        has_keys = not (is_named_tuple(record) or is_array_like(record) or is_root_model(record))
+        for key, kind in _kinds_by_key(record):
+            if not has_keys:
+                keys.pop(kind, None)
+            elif kind in keys:
+                keys[kind].add(key)
+    return {kind: tuple(sorted(each)) for kind, each in keys.items()}
+
+
+@lru_cache(maxsize=1024)
+def _kinds_by_key(record: type) -> list[tuple[str, type]]:
+    """Return the classes in the annotation of each of a record's fields, with the field's key."""
+    return [
+        (field.key, kind)
+        for field in record_fields(record) or ()
+        for kind in _kinds_in(field.annotation, with_fields=False)
+    ]
 
 
 @lru_cache(maxsize=1024)
@@ -144,7 +156,7 @@ def _declared_by(kind: Any) -> list[Declared]:
         values = {member.name: encode_default(member.value) for member in kind}
         codes = {name: code for name, code in values.items() if code}
         return [Declared(CodeTable("enum", *place, codes), kind)]
-    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
+    if is_named_tuple(kind):
         return [Declared(CodeTable("tuple", *place, _positions(kind._fields)), kind)]
     fields = record_fields(kind) or ()
     if any(field.key != field.name for field in fields) and not is_array_like(kind):

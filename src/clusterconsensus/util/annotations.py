@@ -12,7 +12,7 @@ import sys
 from annotationlib import Format, call_annotate_function, get_annotations
 from collections.abc import Callable, Container, Mapping
 from functools import cached_property
-from types import CellType, FunctionType, SimpleNamespace
+from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any, get_type_hints
 
 _METHODS = (FunctionType, classmethod, staticmethod, property, cached_property)
@@ -23,12 +23,18 @@ def signature_of(function: Callable[..., object], **options: Any) -> inspect.Sig
     return inspect.signature(function, annotation_format=Format.FORWARDREF, **options)
 
 
-def bare_signature(function: Callable[..., object]) -> inspect.Signature:
+def bare_signature(
+    function: Callable[..., object], *, follow_wrapped: bool = True
+) -> inspect.Signature:
     """Return a function's signature without evaluating an annotation, which may run an import."""
-    inner = inspect.unwrap(function, stop=lambda each: hasattr(each, "__signature__"))
+    inner = function.__func__ if isinstance(function, MethodType) else function
+    if follow_wrapped:
+        inner = inspect.unwrap(inner, stop=lambda each: hasattr(each, "__signature__"))
     if type(inner) is not FunctionType or hasattr(inner, "__signature__"):
-        return signature_of(function)
-    return inspect.signature(_copy_of(inner, inner.__closure__))
+        return signature_of(function, follow_wrapped=follow_wrapped)
+    copy = _copy_of(inner, inner.__closure__)
+    is_bound = isinstance(function, MethodType)
+    return inspect.signature(MethodType(copy, object()) if is_bound else copy)
 
 
 def function_hints(function: Callable[..., object], names: Container[str]) -> dict[str, Any]:

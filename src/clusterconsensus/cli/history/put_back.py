@@ -7,8 +7,7 @@ converted as a member would convert it, and the result is compared with the stat
 from __future__ import annotations
 
 import json
-from collections import deque
-from collections.abc import Mapping, Set
+from collections.abc import Mapping
 from datetime import datetime, time
 from types import NoneType
 from typing import Any
@@ -18,6 +17,7 @@ import msgspec
 from clusterconsensus.cli.history.parts import Part
 from clusterconsensus.cli.history.values import Plain, fields_of, plain, to_json
 from clusterconsensus.codec.containers import has_lost_option
+from clusterconsensus.codec.kinds import MAPPINGS, SEQUENCES, SETS
 from clusterconsensus.machine.methods.json_keys import received, received_with_typed_keys
 
 _JSON_SCALARS = (str, int, float, bool, NoneType)
@@ -58,16 +58,16 @@ def _changed_path(value: object, arrived: object) -> str | None:
     before: Mapping[Any, object]
     after: Mapping[Any, object]
     step = "[{!r}]"
-    if isinstance(value, Mapping) and isinstance(arrived, Mapping):
+    if isinstance(value, MAPPINGS) and isinstance(arrived, MAPPINGS):
         if len(value) != len(arrived) or _changed_path([*value], [*arrived]) is not None:
             return ""
         before, after = value, arrived
     elif is_same_type and (fields := fields_of(value)) is not None:
         before, after, step = fields, fields_of(arrived) or {}, ".{}"
-    elif isinstance(value, Set) and isinstance(arrived, Set):
+    elif isinstance(value, SETS) and isinstance(arrived, SETS):
         members = (sorted(each, key=lambda item: repr(plain(item))) for each in (value, arrived))
         return None if _changed_path(*members) is None else ""
-    elif isinstance(value, list | tuple | deque) and isinstance(arrived, type(value)):
+    elif isinstance(value, SEQUENCES) and isinstance(arrived, type(value)):
         before, after = dict(enumerate(value)), dict(enumerate(arrived))
     else:
         is_equal = plain(value) == plain(arrived) if is_same_type else value == arrived

@@ -6,14 +6,15 @@ import base64
 import json
 import math
 import re
-from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator, Mapping, Set
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
 from enum import Enum
 from functools import lru_cache
 from typing import Any, TypeAlias
 
 import msgspec
 
+from clusterconsensus.codec.kinds import MAPPINGS, SEQUENCES, SETS
 from clusterconsensus.codec.records import field_names, is_model
 from clusterconsensus.machine.base import Machine, attributes_of
 
@@ -108,7 +109,7 @@ def plain(value: object) -> Plain:
         return value if math.isfinite(value) else str(value)
     if type(value) is list:
         return [plain(item) for item in value]
-    if isinstance(value, Mapping):
+    if isinstance(value, MAPPINGS):
         copy = {_key_text(key): plain(item) for key, item in value.items()}
         if len(copy) < len(value):  # such as 1 and "1"
             copy = {repr(key): plain(item) for key, item in value.items()}
@@ -116,9 +117,9 @@ def plain(value: object) -> Plain:
     if (fields := fields_of(value)) is not None:
         record = _Record(type(value).__name__, {name: plain(item) for name, item in fields.items()})
         return _with_text_for_bytes(record) if _reads_bytes_as_text(type(value)) else record
-    if isinstance(value, list | tuple | deque):
+    if isinstance(value, SEQUENCES):
         return [plain(item) for item in value]
-    if isinstance(value, Set):
+    if isinstance(value, SETS):
         return _Members(sorted(map(plain, value), key=repr))
     return _plain_scalar(value)
 

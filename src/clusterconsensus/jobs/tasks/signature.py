@@ -20,8 +20,8 @@ from clusterconsensus.codec.unset import Unset, restore_unset, unset_within
 from clusterconsensus.jobs.functions import Function, annotation_of, name_of, wrappers_accept
 from clusterconsensus.jobs.tasks.conversion import Conversion, ResultConversion
 from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, MAX_UNSET_BYTES, checked_json
-from clusterconsensus.store.running.job_checks import signature_of
 from clusterconsensus.store.task_record import Record
+from clusterconsensus.util.annotations import signature_of
 
 Arguments = tuple[list[Any], dict[str, Any]]
 

@@ -9,13 +9,12 @@ A *record* is a value with named fields, such as a dataclass.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable
 from hashlib import blake2b
 
 import msgspec
 
-from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.kinds import MAPPINGS, SEQUENCES, SIMPLE
 from clusterconsensus.machine.defaults.sameness import encode_value
 from clusterconsensus.machine.defaults.saved_values import SavedValue
 from clusterconsensus.machine.fields import record_fields
@@ -82,9 +81,9 @@ def parts_of(value: object) -> Iterable[tuple[Step, object]]:
     fields = record_fields(type(value))
     if fields is not None:
         return [(field.key, value_of(value, field.name)) for field in fields]
-    if isinstance(value, dict):
+    if isinstance(value, MAPPINGS):
         return [(_step_for(key), part) for key, part in value.items() if type(part) not in SIMPLE]
-    return enumerate(value) if isinstance(value, list | tuple | deque) else ()
+    return enumerate(value) if isinstance(value, SEQUENCES) else ()
 
 
 def value_of(record: object, name: str) -> object:

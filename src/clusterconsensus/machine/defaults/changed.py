@@ -24,8 +24,8 @@ from typing import Any, is_typeddict
 import msgspec
 
 from clusterconsensus.codec.canonical import force_setattr
+from clusterconsensus.codec.kinds import SIMPLE
 from clusterconsensus.codec.models import convert
-from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import has_hook, is_model, omits_defaults
 from clusterconsensus.machine.defaults.inexact import are_same_options
 from clusterconsensus.machine.defaults.recorded import (

@@ -33,8 +33,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from clusterconsensus.codec import MsgpackCodec
+from clusterconsensus.codec.kinds import SIMPLE
 from clusterconsensus.codec.models import convert, encode
-from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import has_hook, is_model
 from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.machine.defaults.recorded import (

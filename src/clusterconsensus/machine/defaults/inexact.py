@@ -18,9 +18,9 @@ from typing import get_origin
 
 import msgspec
 
-from clusterconsensus.codec.containers import COLLECTIONS, option_of
+from clusterconsensus.codec.containers import option_of
+from clusterconsensus.codec.kinds import COLLECTIONS, SIMPLE
 from clusterconsensus.codec.models import convert
-from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_record, values_of
 from clusterconsensus.machine.defaults.sameness import (
     encode_value,
@@ -34,6 +34,7 @@ Option = tuple[str, int | bytes]
 """The key of a nested field or "", and a ``maxlen`` or the encoded result of a dict's factory."""
 
 _PLAIN_TYPES = (*SIMPLE, list, dict, set, frozenset, tuple, *COLLECTIONS)
+"""Logged defaults depend on this list, so it must not grow with the supported containers."""
 
 _decode = msgspec.msgpack.Decoder().decode
 

@@ -14,14 +14,15 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import date, datetime, time
+from functools import lru_cache
 from typing import Any, NotRequired, get_origin, is_typeddict
 from uuid import UUID
 
 import msgspec
 
-from clusterconsensus.codec.containers import COLLECTIONS, any_collection
+from clusterconsensus.codec.containers import any_collection
+from clusterconsensus.codec.kinds import COLLECTIONS, SIMPLE
 from clusterconsensus.codec.models import convert
-from clusterconsensus.codec.nesting import SIMPLE
 from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.defaults.inexact import (
     Option,
@@ -47,6 +48,7 @@ TIMES_AND_IDS = (float, bytes, UUID, date, datetime, time)
 """The types of plain defaults that an import may compute, as in ``started: float = time()``."""
 
 _EMPTY_FACTORIES = (bool, list, dict, set, frozenset, tuple, *COLLECTIONS)
+"""Stored checksums depend on this list. Another factory's result is logged with each call."""
 
 
 class Default(msgspec.Struct, frozen=True, array_like=True):
@@ -98,8 +100,9 @@ def default_of(field: Field, *, assume_constant: bool = False) -> Default:
     is_constant = assume_constant or is_declared_constant
     # A factory that is not known to be constant is tested below, by calling it. That is allowed
     # only if it seems free of side effects, or builds a collection.
-    may_call = is_safe_to_call(field.factory) or any_collection(types_in(field.annotation))
-    if not field.has_default or not (is_constant or may_call):
+    if not field.has_default or not (
+        is_constant or is_safe_to_call(field.factory) or any_collection(types_in(field.annotation))
+    ):
         return Default()
     with suppress(Exception):  # a factory may need arguments, or the value has no encoding
         value = field.factory() if callable(field.factory) else field.plain_default
@@ -117,6 +120,15 @@ def default_of(field: Field, *, assume_constant: bool = False) -> Default:
     return Default()
 
 
+@lru_cache(maxsize=1024)
+def _defaults_of(kind: type) -> list[tuple[Field, Default]]:
+    """Return each field of a record type with its default. Many methods share a record type."""
+    # ``ABSENT`` says that a key of a TypedDict has no default. It must be logged, because in a
+    # signature, no default looks the same as an unknown one.
+    fields = record_fields(kind) or ()
+    return [(field, ABSENT if is_typeddict(kind) else default_of(field)) for field in fields]
+
+
 def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
     """Return the field defaults of the record types in a method's annotations, as two tables.
 
@@ -130,10 +142,7 @@ def defaults_in(*annotations: Any) -> tuple[Defaults, Defaults]:
     in_signature = fields_in(*annotations)
     keys_to_log = set()
     for kind in dict.fromkeys(filter(record_fields, types_in(*annotations, with_bounds=True))):
-        for field in record_fields(kind) or ():
-            # ``ABSENT`` says that a key of a TypedDict has no default. It must be logged, because
-            # in a signature, no default looks the same as an unknown one.
-            default = ABSENT if is_typeddict(kind) else default_of(field)
+        for field, default in _defaults_of(kind):
             all_defaults.setdefault(field.key, []).append((kind.__name__, default))
             is_fully_in_signature = default.is_exact and in_signature.get(field.key) == [
                 default.data

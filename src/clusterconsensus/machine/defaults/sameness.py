@@ -20,10 +20,10 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.codec.containers import COLLECTIONS, option_of
+from clusterconsensus.codec.containers import option_of
+from clusterconsensus.codec.kinds import COLLECTIONS, SETS, SIMPLE, Shape, kind_of
 from clusterconsensus.codec.models import encode_field
-from clusterconsensus.codec.nesting import SETS, SIMPLE
-from clusterconsensus.codec.records import is_model, is_record
+from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.protection.forbidden_calls import CallDetector, Forbidden, may_observe
 from clusterconsensus.machine.snapshots.corrections import Path, children
 
@@ -51,10 +51,10 @@ def attribute_values(record: Any) -> dict[str, Any]:
 
 def inner_values(value: object) -> list[Any]:
     """Return the attributes of a record, the keys and values of a dict, or a sequence's items."""
-    kind: type = type(value)
-    if is_record(kind):
+    kind = kind_of(type(value))
+    if kind.shape is Shape.RECORD:
         return list(attribute_values(value).values())
-    return [part for _, part in children(value)]
+    return [] if kind.shape is Shape.SET else list(kind.parts(value))  # a set has no order
 
 
 def has_option(value: object) -> bool:

@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeVar
 from clusterconsensus.errors import SettingsError
 from clusterconsensus.machine.methods.outboxes import is_outbox_method
 from clusterconsensus.util import integrations
+from clusterconsensus.util.annotations import bare_signature
 from clusterconsensus.util.integrations import CacheBackends
 from clusterconsensus.util.signals import reset_in_children_of_context
 
@@ -90,7 +91,7 @@ def _takes_key_and_item(function: Callable[..., object]) -> bool:
     if hasattr(function, "__wrapped__") and type(function) is not FunctionType:
         return True
     try:
-        inspect.signature(function, follow_wrapped=False).bind("key", "item")
+        bare_signature(function, follow_wrapped=False).bind("key", "item")
     except TypeError:
         return False
     except ValueError:  # a compiled function may have no signature

@@ -2,17 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
-from annotationlib import Format
 from collections.abc import Callable
-from typing import Any
 
 from clusterconsensus.store.caller.arguments import Duration, duration
-
-
-def signature_of(function: Callable[..., object], **options: Any) -> inspect.Signature:
-    """Return a signature, even if its annotations name what only type checkers import."""
-    return inspect.signature(function, annotation_format=Format.FORWARDREF, **options)
+from clusterconsensus.util.annotations import bare_signature
 
 
 def check_parameters(job: Callable[..., object], argument: str) -> None:
@@ -22,7 +15,7 @@ def check_parameters(job: Callable[..., object], argument: str) -> None:
     ``argument`` is the argument's name in the error message.
     """
     try:
-        signature = signature_of(job, follow_wrapped=False)
+        signature = bare_signature(job, follow_wrapped=False)
     except (TypeError, ValueError):  # some built-in functions have none
         return
     try:
