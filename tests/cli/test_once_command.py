@@ -53,7 +53,7 @@ def test_a_running_job_blocks_the_next_period_and_stops_with_its_lease(tmp_path,
     [
         (["--cron", "* *"], "wrong number of fields"),
         (["--cron", "@daily", "--timezone", "Mars"], "unknown time zone"),
-        (["--every", "0"], "at least"),
+        (["--every", "0s"], "at least"),
         (["--every", "1h", "--grace", "1h"], "half of --ttl"),
     ],
 )

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import argparse
+import shutil
+from collections.abc import Sequence
 
 from clusterconsensus.cli.parsers.common import (
     Commands,
     add_command,
 )
 from clusterconsensus.cli.parsers.connection import add_connection
+from clusterconsensus.cli.parsers.one_line import OneLineParser
 from clusterconsensus.command_line import values
+
+MIN_BARE_PERIOD_SECONDS = 60
+"""A smaller period needs its unit. In ``--every 1 day``, the unit would be taken for the name."""
 
 
 def add_to(commands: Commands) -> None:
@@ -50,9 +56,9 @@ def _add_once(commands: Commands) -> None:
     rule = once.add_mutually_exclusive_group(required=True)
     rule.add_argument(
         "--every",
-        type=values.duration,
+        type=_period,
         metavar="DURATION",
-        help="length of a period, counted from the Unix epoch",
+        help="length of a period, such as 30s or 1d, counted from the Unix epoch",
     )
     rule.add_argument("--cron", metavar="EXPRESSION", help="times at which a period starts")
     once.add_argument("--timezone", metavar="ZONE", help="time zone of --cron (default: UTC)")
@@ -67,7 +73,13 @@ def _add_once(commands: Commands) -> None:
 
 
 def _add_supervision(parser: argparse.ArgumentParser, awaited: str) -> None:
-    parser.add_argument("program", nargs="+", metavar="COMMAND", help="command to run, after --")
+    parser.add_argument(
+        "program",
+        action=_Program,
+        nargs=argparse.PARSER,  # all remaining words, including those that look like options
+        metavar="COMMAND",
+        help="command to run, after --",
+    )
     parser.add_argument(
         "--ttl",
         type=values.duration,
@@ -88,6 +100,40 @@ def _add_supervision(parser: argparse.ArgumentParser, awaited: str) -> None:
         metavar="DURATION",
         help=f"maximum time to wait for {awaited}; 0 does not wait (default: no limit)",
     )
+
+
+class _Program(argparse.Action):
+    """The command to run, which is refused if its first word or its options are in doubt."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        program: str | Sequence[str] | None,
+        option_string: str | None = None,
+    ) -> None:
+        assert isinstance(parser, OneLineParser)
+        assert isinstance(program, list)
+        own = parser.words = parser.words[: -len(program)]
+        if "--" not in own and any(word.startswith("-") and word != "-" for word in program):
+            raise argparse.ArgumentError(
+                None,
+                f"needs '--' directly before a command with options, got {program[0]!r:.80} as "
+                f"the command: write {parser.prog.split()[-1]} [OPTIONS] NAME -- COMMAND ...",
+            )
+        if own[-2:-1] == ["--"] and shutil.which(own[-1]):  # ``lock -- echo rm x`` would run rm
+            raise argparse.ArgumentError(None, "needs a name before '--'")
+        namespace.program = program
+
+
+def _period(text: str) -> float:
+    seconds = values.duration(text)
+    if seconds < MIN_BARE_PERIOD_SECONDS and not any(map(str.isalpha, text)):
+        raise argparse.ArgumentTypeError(
+            f"a number below {MIN_BARE_PERIOD_SECONDS} must have its unit in the same word, "
+            f"such as {seconds:g}s or {seconds:g}d"
+        )
+    return seconds
 
 
 def _wait(text: str) -> float | None:
