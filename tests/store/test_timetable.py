@@ -22,6 +22,12 @@ def ticks(table, start, count):
         ("30 2 * * *", "2027-10-30T12:00Z", "31 02:30+0200, 01 02:30+0100"),
         ("30 2 * * *", "2027-10-31T02:10+01:00", "01 02:30+0100, 02 02:30+0100"),
         ("30 * * * *", "2027-10-31T02:10+02:00", "31 02:30+0200, 31 02:30+0100"),
+        ("0 30 2 * * *", "2027-10-30T12:00Z", "31 02:30+0200, 01 02:30+0100"),
+        ("15 30 2 ? * *", "2027-10-31T02:10+01:00", "01 02:30+0100, 02 02:30+0100"),
+        ("15 30 2 * * *", "2027-03-28T03:00:05+02:00", "28 03:00+0200, 29 02:30+0200"),
+        ("0 30 2,14 * * *", "2027-10-30T23:00Z", "31 02:30+0200, 31 14:30+0100"),
+        ("0 30 0/1 * * ?", "2027-10-31T02:10+02:00", "31 02:30+0200, 31 02:30+0100"),
+        ("0 30 0-23 * * ?", "2027-10-31T02:10+02:00", "31 02:30+0200, 31 02:30+0100"),
         ("@hourly", "2027-03-28T00:10+01:00", "28 01:00+0100, 28 03:00+0200"),
     ],
 )
@@ -39,7 +45,13 @@ def test_latest_agrees_with_the_sequence_of_ticks():
         "Australia/Lord_Howe": ("2027-04-03T12:00Z", "2027-10-02T12:00Z"),
         "America/Santiago": ("2027-04-04T00:00Z", "2027-09-05T00:00Z"),
     }
-    crons = ("*/20 * * * *", "15,45 0-3,23 * * *", "0 */2 * * *", "5 10 0-3 * * *")
+    crons = (
+        "*/20 * * * *",
+        "15,45 0-3,23 * * *",
+        "0 */2 * * *",
+        "5 10 0-3 * * *",
+        "5,50 0,30 0,2 * * *",
+    )
     cases = [
         (timetable(None, cron, zone), start)
         for zone, starts in changes.items()
@@ -77,6 +89,10 @@ def test_latest_agrees_with_the_sequence_of_ticks():
         ((None, "0 0 12 * * ? 2030", None), "fields, 7.*year"),
         ((None, "0 12 * * ? *", None), "'[?]' must stand alone.*year"),
         ((None, "0 0 12 ? * 2-6", None), "Quartz.*name the days"),
+        ((None, "0 15 10 ? * 6L", None), "friL"),
+        ((None, "0 0 9 1-7 * MON", None), "both day fields.*mon#1.*five fields"),
+        ((None, "0 0 9 L * 5", None), "both day fields"),
+        ((None, "0 3 1 1 * backup", None), "day-of-week 'backup'.*command"),
         ((None, "0 24 * * *", None), "bad hour '24': use 0 to 23"),
         ((None, "0 22-2/2 * * *", None), "wraps around"),
         ((None, "", None), "fields, 0"),
@@ -105,6 +121,8 @@ def test_invalid_rules_are_rejected(arguments, message):
         ("0 22-1 1 november-feb *", "0 0,1,22,23 1 1,2,11,12 *"),
         ("0 0 12 * * ?", "0 12 * * *"),
         ("0 0 12 ? * MON#2", "0 12 * * 1#2"),
+        ("0 15 10 ? * FRIL", "15 10 * * 5L"),
+        ("15 10 * * sundayL,mon,wedl", "15 10 * * 0L,1,3L"),
         ("0 12 ? * 1", "0 12 * * 1"),
         ("0 12 15 * ?", "0 12 15 * *"),
         ("*/60 */24 * * *", "0 0 * * *"),
@@ -144,6 +162,15 @@ def test_a_step_beyond_its_field_is_refused(cron):
 @pytest.mark.parametrize("cron", ["*/60 * * * *", "*/45 */24 */31 */12 *", "0 0 1-7 * */7"])
 def test_a_step_within_its_field_keeps_its_stored_rule(cron):
     assert timetable(None, cron, None).rule == f"{cron} UTC"
+
+
+@pytest.mark.essential
+def test_a_fixed_time_keeps_its_seconds_and_its_stored_rule_and_ticks_once_a_day():
+    table = timetable(None, "45,5 30 2 * * *", "Europe/Berlin")
+    assert table.rule == "45,5 30 2 * * * Europe/Berlin"
+    times = ["10-31T00:30:05", "10-31T00:30:45", "11-01T01:30:05"]
+    expected = [datetime.fromisoformat(f"2027-{time}Z").timestamp() for time in times]
+    assert ticks(table, "2027-10-30T12:00Z", 3) == expected
 
 
 def test_a_long_step_in_a_list_selects_the_first_monday():
