@@ -9,13 +9,15 @@ import pytest
 from clusterconsensus.simulation.faults.plan import draw
 from clusterconsensus.simulation.report.recording import Recorder
 from clusterconsensus.simulation.report.report import render
+from clusterconsensus.simulation.runner.options import Options, run_seed
 from clusterconsensus.simulation.runner.seeds import run
 from clusterconsensus.simulation.workloads import OwnWorkload
+from clusterconsensus.verification.mutants import MUTANTS
 from tests.admin.browser import browser, needs_browser, until_shown
 from tests.simulation.synthetic import lost_write
 
 TALLEST_CELL = """
-Math.max(...[...document.querySelectorAll("#calls :is(th, td:nth-child(-n + 4))")].map((cell) => {
+Math.max(...[...document.querySelectorAll("#calls :is(th, td:nth-child(-n + 5))")].map((cell) => {
   const text = document.createRange();
   text.selectNodeContents(cell);
   return text.getClientRects().length;
@@ -83,6 +85,33 @@ def test_report_opens_at_the_offending_call_and_keeps_words_whole(tmp_path, widt
                 assert await page.evaluate(TALLEST_CELL) == 1
                 assert await page.evaluate(IS_REVEALED) == [True, True]
                 assert await page.evaluate("scrollY") == 0
+            assert not page.complaints
+
+    asyncio.run(asyncio.wait_for(main(), 140))
+
+
+@pytest.mark.slow
+@needs_browser
+def test_wrongly_acknowledged_call_is_found_by_its_number_and_shows_its_response(tmp_path):
+    options = Options(hunks=MUTANTS["outcomes-of-another-session"].hunks)
+    results = (run_seed(seed, options, recorder=Recorder()) for seed in range(30))
+    failures = (each.recording for each in results if each.violation)
+    recording = next(each for each in failures if each.violation.rule == "I-17")
+    [name] = re.findall(r"operation \d+", recording.violation.text)
+    number = name.replace("operation ", "#")
+    path = tmp_path / "report.html"
+    path.write_text(render(recording), "utf-8")
+
+    async def main():
+        async with browser(tmp_path / "browser") as page:
+            await page.open(path.as_uri())
+            await until_shown(page, "#finding", name)
+            cells = (await until_shown(page, "#rows .wrong", "ok")).split("\t")
+            assert cells[0] == number
+            assert float(cells[2].split()[0]) == pytest.approx(recording.violation.at, abs=0.001)
+            await page.evaluate("document.getElementById('find').focus()")
+            await page.ask("Input.insertText", text=name)
+            await until_shown(page, "#list", f"(operation {number})", "receives the response")
             assert not page.complaints
 
     asyncio.run(asyncio.wait_for(main(), 140))

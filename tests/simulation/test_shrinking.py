@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from clusterconsensus.simulation.faults.plan import Plan, draw
-from clusterconsensus.simulation.runner.options import Options, in_use, lost, run_seed
+from clusterconsensus.simulation.runner.options import Options, lost, run_seed
 from clusterconsensus.simulation.runner.seeds import Result, Violation
 from clusterconsensus.simulation.runner.shrinking import BUDGET_RUNS, shrink
 from clusterconsensus.verification.mutants import MUTANTS
@@ -58,6 +58,20 @@ def test_shrinking_removes_irrelevant_actions(plan: Plan) -> None:
     assert len(pretended.tried) <= BUDGET_RUNS
 
 
+@pytest.mark.essential
+@pytest.mark.parametrize("budget_runs", [2, 9, BUDGET_RUNS])
+def test_printed_options_give_the_plan_that_has_failed(budget_runs) -> None:
+    """The failure needs action 9, and a fault that affects the run even without its action."""
+
+    def run(plan):
+        fails = "outside" in plan.faults and 9 in numbers_of(plan)
+        return msgspec.structs.replace(lost(plan, "", ""), violation=BROKEN if fails else None)
+
+    smaller, _ = shrink(Options().plan(0), BROKEN, run, budget_runs=budget_runs)
+    assert Options(actions=tuple(numbers_of(smaller)), until=smaller.seconds).plan(0) == smaller
+    assert run(smaller).violation == BROKEN
+
+
 def test_shrinking_is_deterministic(plan: Plan) -> None:
     one, other = Pretended(plan, {2, 9, 30}, 0.0), Pretended(plan, {2, 9, 30}, 0.0)
     assert shrink(plan, BROKEN, one)[0] == shrink(plan, BROKEN, other)[0]
@@ -91,7 +105,7 @@ def test_shrinking_respects_run_budget(plan: Plan) -> None:
 def test_zero_time_budget_leaves_plan_unshrunk(plan: Plan) -> None:
     pretended = Pretended(plan, {5}, 0.0)
     smaller, result = shrink(plan, BROKEN, pretended, budget_seconds=0.0)
-    assert smaller == in_use(plan)
+    assert smaller == plan
     assert len(pretended.tried) == 1
     assert result.violation == BROKEN
 

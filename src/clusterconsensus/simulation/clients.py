@@ -294,7 +294,7 @@ class Clients:
         recorder = self.cluster.recorder
         if recorder is not None:
             self._shown[operation.number] = recorder.invoked(
-                now, client, machine.id, _describe_call(call)
+                now, client, machine.id, _describe_call(call), operation.number
             )
         return operation
 
@@ -324,8 +324,8 @@ class Clients:
             # The process was down or died. A change that it received may still commit.
             self._end(operation, "unknown" if error.asked and not reads else "not applied")
         except ApplyError as error:
-            checker.on_answer(operation.number, None)
             self._end(operation, "ok", ("raises", error.kind))
+            checker.on_answer(operation.number, None)
         except OutcomeUnknownError:
             self._end(operation, "unknown")
         except (ReadFailedError, InvalidChangeError):
@@ -336,10 +336,9 @@ class Clients:
             else:
                 self._end(operation, "unknown")
         else:
+            self._end(operation, "ok", result)  # first, so that a report shows a wrong response
             if not reads:
                 checker.on_answer(operation.number, self.encoded(result))
-            self._end(operation, "ok", result)
-            if not reads:
                 self._acknowledge(checker.places[operation.number] + 1)
         if not reads:
             if operation.outcome == "not applied":

@@ -130,6 +130,8 @@ class ClientCall(msgspec.Struct, kw_only=True, omit_defaults=True):
     result: str = ""
     wrong: bool = False
     """Whether this call is evidence of the violation."""
+    operation: int = 0
+    """The number by which a violation's text names the call; 0 if it has none."""
 
 
 class Recording(msgspec.Struct, kw_only=True):
@@ -352,12 +354,14 @@ class Recorder:
         self._note(at)
         self._world.append(at, InjectedAction(at=at, text=text))
 
-    def invoked(self, at: float, client: str, member: str, call: str) -> int:
+    def invoked(self, at: float, client: str, member: str, call: str, operation: int = 0) -> int:
         """Record the invocation of a client's call. Return the number to pass to ``returned``."""
         self._note(at)
         self._clients.setdefault(client)
         number = self._operations.next
-        record = ClientCall(number=number, client=client, member=member, call=call, invoked=at)
+        record = ClientCall(
+            number=number, client=client, member=member, call=call, invoked=at, operation=operation
+        )
         self._operations.append(at, record)
         return number
 

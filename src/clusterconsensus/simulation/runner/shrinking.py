@@ -89,6 +89,8 @@ class _Search:
         if self.runs_left <= 0 or time.monotonic() >= self.ends:
             return False
         self.runs_left -= 1
+        # A fault without actions still affects a run, but the printed command cannot name it.
+        plan = in_use(plan)
         result = self.run(plan)
         if not self._is_same(result):
             return False
@@ -120,7 +122,6 @@ class _Search:
                 if not kept or not self._try(self.plan.only(frozenset(kept))):
                     start += size
             size //= 2
-        self.plan = in_use(self.plan)
 
     def end_earlier(self) -> None:
         """Try ending the run soon after the last action, or else bisect its duration."""

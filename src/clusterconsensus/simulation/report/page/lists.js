@@ -255,7 +255,7 @@ function showCalls() {
   const rows = from ? [...wrong.filter((call) => call.place < (part[0]?.place ?? 0)), ...part] : part;
   $("rows").replaceChildren(...rows.map((call) => {
     const line = make("tr", "", outcomeClass(call));
-    line.append(make("td", when(call.invoked)), make("td", call.returned != null ? when(call.returned) : "–"), make("td", call.client), make("td", call.member), make("td", shortened(call.call), "code"));
+    line.append(make("td", call.operation ? `#${call.operation}` : "–"), make("td", when(call.invoked)), make("td", call.returned != null ? when(call.returned) : "–"), make("td", call.client), make("td", call.member), make("td", shortened(call.call), "code"));
     const last = make("td");
     const pill = make("button", call.outcome, "outcome");
     pill.type = "button";

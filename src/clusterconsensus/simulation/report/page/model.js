@@ -262,12 +262,17 @@ function headline(item) {
     case "cut":
       return `cut: ${item.text}`;
     case "call":
-      return `${item.client} calls ${item.member}: ${item.call}`;
+      return `${item.client} calls ${item.member}: ${item.call}${operationNote(item)}`;
     case "answer":
-      return `${item.call.client} receives the response to ${item.call.call}: ${[item.call.outcome, item.call.result].filter(Boolean).join(", ")}`;
+      return `${item.call.client} receives the response to ${item.call.call}: ${[item.call.outcome, item.call.result].filter(Boolean).join(", ")}${operationNote(item.call)}`;
     default:
       return `${item.rule} violated: ${item.text}`;
   }
+}
+
+/** Name a call as the texts of violations do, so that a search for their words finds it. */
+function operationNote({ operation }) {
+  return operation ? ` (operation #${operation})` : "";
 }
 
 /** Return an event's details as pairs of label and text. */
@@ -296,6 +301,7 @@ function details(item) {
       return [["at", when(item.at)], ["done", item.text]];
     case "call":
       return [
+        ...(item.operation ? [["operation", `#${item.operation}`]] : []),
         ["client", item.client],
         ["at member", item.member],
         ["call", item.call],
