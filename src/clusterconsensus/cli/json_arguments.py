@@ -38,6 +38,7 @@ def parse_arguments(texts: Sequence[str]) -> list[object]:
 
 
 def _from_text(text: str) -> object:
+    text = text.removeprefix("\ufeff")  # the byte order mark of a file, from "$(cat order.json)"
     try:
         return _loads(text)
     except json.JSONDecodeError as error:

@@ -74,7 +74,7 @@ def decode(kind: type[Message], body: bytes, *, is_stream: bool = False) -> list
         # Keys and values are base64, so they contain none of these characters.
         if len(body) > MAX_VALUES and sum(map(body.count, b"{[,")) > MAX_VALUES:
             raise ValueError(f"the body exceeds the limit of {MAX_VALUES} JSON values")
-        text, offset = body.decode(), 0
+        text, offset = body.decode("utf-8-sig"), 0
         while start := _skip_space(text, offset):
             if len(decoded) == limit:
                 raise ValueError(f"the number of documents exceeds the limit of {limit}")

@@ -11,6 +11,7 @@ that time to the client's clock, of which each request carries a reading.
 from __future__ import annotations
 
 import asyncio
+from codecs import BOM_UTF8
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Iterator
 from functools import partial
@@ -79,7 +80,7 @@ class WatchServer:
         returns the JSON ``true``, or ``false`` if this member does not have the stream.
         """
         try:
-            request = _decode_request(body)
+            request = _decode_request(body.removeprefix(BOM_UTF8))
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise BadRequestError(f"invalid request body for 'watch': {error}") from None
         if max(len(request.add), len(request.remove)) > wire.MAX_WATCHES:

@@ -12,6 +12,7 @@ written request can specify ``none`` instead.
 
 from __future__ import annotations
 
+from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -228,6 +229,7 @@ class Reader:
         Raises:
             FrameError: the body is malformed.
         """
+        body = body.removeprefix(BOM_UTF8)
         envelopes: list[JsonEnvelope[Any]]
         try:
             if type_name in _read_one:
