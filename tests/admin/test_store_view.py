@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 from contextlib import asynccontextmanager, closing
+from urllib.parse import quote
 
 import pytest
 
@@ -388,6 +389,79 @@ def test_page_shows_the_dead_letters_of_oddly_named_queues_on_any_page(tmp_path)
             assert await page.evaluate(LABEL_LINES) == 1
             await store.queue(names[-1]).revive()
             await until_shown(page, "#dead-letters tbody", "letter 0")
+            assert not page.complaints
+
+    asyncio.run(asyncio.wait_for(main(), 140))
+
+
+@pytest.mark.parametrize(
+    ("typed", "shown"),
+    [
+        ("a\\t", ["a\\tb", "a\\tc"]),
+        ("a\\tb", ["a\\tb"]),
+        ("a\t", ["a\\tb"]),
+        ("a\\tc\\", []),
+        ("\\x1b", ["\\x1b"]),
+        ("xé", ["x" + "é" * 99 + "... (401 bytes)"]),
+    ],
+)
+def test_names_are_found_as_they_are_shown_and_cut_between_characters(tmp_path, typed, shown):
+    async def main():
+        async with serving(tmp_path) as (store, address, _):
+            for name in ("a\tb", "a\\tc", "ab", "\x1b", "x" + "é" * 200):
+                await store.queue(name).put("x")
+            _, text = await get(address, f"store/queues?prefix={quote(typed)}")
+            assert [row["name"] for row in json.loads(text)["rows"]] == shown
+
+    run(main())
+
+
+def test_command_explains_how_to_type_an_escaped_name(tmp_path, capsys):
+    async def main():
+        async with serving(tmp_path) as (_, address, _):
+            for action in ("dead-letters", "requeue", "remove-schedule"):
+                await command(address, action, "a\\tb")
+                assert "write $'a\\tb'" in capsys.readouterr().err
+
+    run(main())
+
+
+HOLD_REQUESTS = """{
+  const fetchNow = fetch;
+  const { promise, resolve } = Promise.withResolvers();
+  window.release = resolve;
+  window.fetch = (...request) => promise.then(() => fetchNow(...request));
+}"""
+
+
+@pytest.mark.slow
+@needs_browser
+def test_page_keeps_warnings_and_names_right_among_many_queues(tmp_path, capsys):
+    names = ["b\tc", "c`d", "d' `rm x` 'e"]
+
+    async def main():
+        async with serving(tmp_path) as (store, address, _), browser(tmp_path / "b") as page:
+            for number, name in enumerate(names):
+                await bury(store, name, f"letter {number}")
+            await asyncio.gather(*(store.queue(f"a{n}").put("x") for n in range(520)))
+            warning = "dead letters in queues 'b\\tc', 'c`d', 'd' `rm x` 'e' and 1 more."
+            await page.open(f"http://{address}/")
+            await until_shown(page, "header", "Needs attention", warning)
+            assert await page.text("#findings code") == "clusterconsensus store dead-letters QUEUE"
+            await asyncio.to_thread(cli, ["status", "--address", address])
+            assert warning in capsys.readouterr().out
+
+            await until_shown(page, "#dead-letters", "letter 0")
+            await page.evaluate(HOLD_REQUESTS)
+            await page.evaluate(CHOOSE_QUEUE % 1)
+            assert "letter 0" not in await page.text("#dead-letters")
+            await page.evaluate("release()")
+            await until_shown(page, "#dead-letters", "letter 1", without="Loading")
+
+            await page.evaluate("document.getElementById('prefix').focus()")
+            await page.ask("Input.insertText", text="b\\tc")
+            await until_shown(page, "#queues", "b\\tc", without="a0")
+            await until_shown(page, "#dead-letters", "letter 0")
             assert not page.complaints
 
     asyncio.run(asyncio.wait_for(main(), 140))

@@ -89,11 +89,11 @@ class Alerts:
                     self.sent.add((rule.name, who))
 
 
-def problems(store, queue_names=True):
+async def problems(store, queue_names=True):
     """Return the alerts that fire if nothing changes, and the texts of the findings."""
     registry, alerts, member = CollectorRegistry(), Alerts(), store.participant
     registry.register(ParticipantCollector(member, queue_names=queue_names))
     for time in (0.0, 300.0):
         alerts.take(time, [generate_latest(registry).decode()])
-    found = job_findings(member, member.status())
+    found = await job_findings(member, member.status())
     return sorted(name for name, _ in alerts.sent), [each.text for each in found]

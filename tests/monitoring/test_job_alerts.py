@@ -1,13 +1,17 @@
 """Alerts and findings for queues and schedules begin and end with their causes."""
 
 import asyncio
+from itertools import batched
 
 import pytest
 
-from clusterconsensus.monitoring.job_health import START_RUNNER
+from clusterconsensus.monitoring import job_health
+from clusterconsensus.monitoring.job_health import REQUEUE, START_RUNNER
+from clusterconsensus.store.model.operations import Put
 from clusterconsensus.testing import TemporaryStore
 from tests.monitoring.alerts import problems
 from tests.store.virtual import stop
+from tests.support.patience import PATIENCE
 
 
 @pytest.mark.slow
@@ -19,9 +23,9 @@ def test_an_entry_that_stays_ready_raises_an_alert(queue_names):
             for queue in queues:
                 await queue.put("", delay=1000)
             await store.advance(1200)
-            assert problems(store, queue_names) == ([], [])
+            assert await problems(store, queue_names) == ([], [])
             await store.advance(200)
-            assert problems(store, queue_names) == (
+            assert await problems(store, queue_names) == (
                 ["QueueEntriesWait"],
                 [
                     "entries have waited for over 5 minutes in queues 'a', 'b', 'c' and 1 more. "
@@ -30,7 +34,7 @@ def test_an_entry_that_stays_ready_raises_an_alert(queue_names):
             )
             for queue in queues:
                 await store.run_until_empty(queue, repr)
-            assert problems(store, queue_names) == ([], [])
+            assert await problems(store, queue_names) == ([], [])
 
     asyncio.run(main())
 
@@ -47,20 +51,51 @@ def test_a_failed_or_overdue_schedule_raises_an_alert():
             year = (await store.advance(0)).replace(month=1, day=1, hour=0, minute=0, second=0)
             runner = asyncio.create_task(schedule.run(job))
             await store.advance(0)
-            assert problems(store) == ([], [])
+            assert await problems(store) == ([], [])
             await store.advance(year.replace(year=year.year + 1))
             text = (
                 "the latest run of schedule 'report' did not succeed. Check the log of its runner"
             )
-            assert problems(store) == (["ScheduleFailed"], [text])
+            assert await problems(store) == (["ScheduleFailed"], [text])
             await store.advance(year.replace(year=year.year + 2))
             await stop(runner)
             await store.advance(year.replace(year=year.year + 3, minute=3))
-            assert problems(store) == ([], [])
+            assert await problems(store) == ([], [])
             await store.advance(180)
             text = f"a tick of schedule 'report' is overdue by more than 5 minutes. {START_RUNNER}"
-            assert problems(store) == (["ScheduleOverdue"], [text])
+            assert await problems(store) == (["ScheduleOverdue"], [text])
             async with schedule.claim():
-                assert problems(store) == ([], [])
+                assert await problems(store) == ([], [])
+
+    asyncio.run(main())
+
+
+@pytest.mark.essential
+def test_problems_beyond_the_first_queues_and_schedules_are_found(monkeypatch):
+    async def put(store, keys, value):
+        for some in batched(keys, 100, strict=False):
+            await store.transaction([], [Put(key, value) for key in some])
+
+    async def main():
+        async with TemporaryStore() as store:
+            monkeypatch.setattr(job_health, "SCAN_SECONDS", PATIENCE)
+            monkeypatch.setattr(job_health, "MAX_ROWS", 200)
+            await put(store, [b"queue/a%d/entries/1" % n for n in range(520)], b"")
+            await put(store, [b".schedules/a%d" % n for n in range(520)], b"{}")
+            assert await problems(store) == (["JobMetricsIncomplete"], [])
+
+            await put(store, [b"queue/z%02d/dead/1" % n for n in range(24)], b"")
+            await put(store, [b".schedules/z"], b'{"outcome": "failed"}')
+            assert (await problems(store))[1] == [
+                f"dead letters in queues 'z00', 'z01', 'z02' and 21 more. {REQUEUE}",
+                "the latest run of schedule 'z' did not succeed. Check the log of its runner",
+            ]
+
+            monkeypatch.setattr(job_health, "SCAN_SECONDS", 0)
+            await put(store, [b"queue/a/dead/1"], b"")
+            _, [dead, queues, schedules] = await problems(store)
+            assert "dead letters in queue 'a'" in dead
+            assert "too many queues to check them all" in queues
+            assert "too many schedules to check them all" in schedules
 
     asyncio.run(main())

@@ -5,6 +5,7 @@ Names and values are for display: they are escaped and shortened. Times are Unix
 
 from __future__ import annotations
 
+import codecs
 from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
@@ -12,6 +13,8 @@ import msgspec
 from clusterconsensus.util.printable import printable
 
 MAX_TEXT_BYTES = 200
+
+MAX_ROWS = 1000
 
 SHOWN_PROCESSES = 10
 """A row describes this many holders, and as many waiters."""
@@ -21,8 +24,11 @@ RowT = TypeVar("RowT")
 
 def display(data: bytes) -> str:
     """Return the start of a name or value as one line, with unprintable characters escaped."""
-    text = printable(data[:MAX_TEXT_BYTES].decode("utf-8", "backslashreplace"), 4 * MAX_TEXT_BYTES)
-    return text if len(data) <= MAX_TEXT_BYTES else f"{text}... ({len(data)} bytes)"
+    is_complete = len(data) <= MAX_TEXT_BYTES
+    decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")  # omits a cut character
+    text = decoder.decode(data[:MAX_TEXT_BYTES], final=is_complete)
+    text = printable(text, 4 * MAX_TEXT_BYTES)
+    return text if is_complete else f"{text}... ({len(data)} bytes)"
 
 
 class Process(msgspec.Struct, frozen=True):

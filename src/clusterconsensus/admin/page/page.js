@@ -174,10 +174,12 @@ function drawHead(all, master, changes) {
   }
 }
 
-/** Return a finding as a list item, with the parts between backticks as code. */
+/** Return a finding as a list item. Parts between backticks are code, except within quoted names. */
 function findingItem({ text, level }) {
   const item = make("li", "", level);
-  item.append(...text.split(/`([^`]+)`/).map((part, n) => (n % 2 ? make("code", part) : part)));
+  // Each match adds two parts: the quoted names, and the code. One of them is undefined.
+  const parts = text.split(/( '.*')|`([^`]+)`/);
+  item.append(...parts.map((part, n) => (part && n % 3 === 2 ? make("code", part) : (part ?? ""))));
   return item;
 }
 

@@ -248,7 +248,12 @@ class DeadLetters extends Listing {
     super("dead-letters", cluster, true);
     this.card.hidden = true;
     this.part(".queue").hidden = false;
-    this.part("select").addEventListener("change", () => this.go([]));
+    this.part("select").addEventListener("change", () => {
+      this.part("tbody").replaceChildren(); // the rows must not appear under another queue's name
+      this.part("table").hidden = this.part("footer").hidden = true;
+      setText(this.part(".message"), "Loading …");
+      this.go([]);
+    });
   }
 
   async load(prefix, signal) {
