@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import uuid
 from types import SimpleNamespace
 
 import pytest
@@ -12,13 +13,14 @@ from clusterconsensus import ConsensusError, Machine, Role, timer
 from clusterconsensus.cli.main import main as command_line
 from clusterconsensus.monitoring.health import findings
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
+from clusterconsensus.runtime.monitors import determinism_monitor
 from clusterconsensus.runtime.status import MethodStatistics, OutboxStatistics
 from tests.machine.alarms import Alarm, simulated, statistics, submit, trust_calls
 from tests.machine.deploys import LOG_ONLY
 from tests.monitoring.alerts import Alerts
 from tests.monitoring.shops import Shop, sell, shops
 from tests.participant import helpers
-from tests.support.patience import until
+from tests.support.patience import PATIENCE, until
 
 
 def scraped(status):
@@ -213,3 +215,36 @@ def test_status_of_a_follower_names_the_failing_timer_of_the_master(tmp_path, ca
     printed = capsys.readouterr().out
     assert "a: the timer sweep keeps failing: its method raised KeyError" in printed
     assert "secret" not in printed
+
+
+class Tickets(Machine):
+    def _new_id(self) -> str:
+        return uuid.uuid4().hex
+
+    def issue(self) -> None:
+        self._new_id()
+
+    def reissue(self) -> None:
+        self._new_id()
+
+    def sound(self) -> None:
+        self.context.uuid()
+
+
+@pytest.mark.essential
+def test_each_nondeterministic_method_is_a_finding(tmp_path, monkeypatch):
+    monkeypatch.setattr(determinism_monitor, "LIMIT_SECONDS", PATIENCE)
+
+    async def main():
+        async with helpers.cluster(tmp_path, "a", state=Tickets()) as members:
+            member = members["a"]
+            await member.call(Tickets.sound)
+            assert findings(member.status()) == []
+            await member.call(Tickets.issue)
+            await member.call(Tickets.reissue)
+            return [each.text for each in findings(member.status())]
+
+    for name, text in zip(("issue", "reissue"), helpers.run(main()), strict=True):
+        assert text.startswith(f"a: the method {name} is not deterministic: it calls uuid.uuid4")
+        assert "test_class_health.py:" in text
+        assert "Use self.context.uuid()" in text

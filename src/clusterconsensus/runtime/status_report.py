@@ -119,11 +119,15 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         else {},
         expiring_clients=expiring_clients,
         state_class="" if applier.ownership is None else type(applier.state).__name__,
-        methods=_methods(applier, parts.environment.wall_seconds()),
+        methods=_methods(
+            applier, driver.apply_loop.nondeterminism, parts.environment.wall_seconds()
+        ),
     )
 
 
-def _methods(applier: Applier, wall_seconds: float) -> dict[str, MethodStatistics]:
+def _methods(
+    applier: Applier, nondeterminism: dict[str, str], wall_seconds: float
+) -> dict[str, MethodStatistics]:
     """Return the counts of a ``Machine``'s methods.
 
     A method without calls is listed too, or an alert on an increase would miss its first exception.
@@ -140,6 +144,7 @@ def _methods(applier: Applier, wall_seconds: float) -> dict[str, MethodStatistic
             refusals=applier.method_refusals[name],
             exceptions=applier.method_exceptions[name],
             slowness=applier.guard.runner.slowness(name, wall_seconds) if applier.guard else "",
+            nondeterminism=nondeterminism.get(name, ""),
         )
         for name in applier.last_calls
         if name in applier.method_calls
