@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable
 from contextvars import Context
 from threading import get_ident
+from typing import NoReturn
 from weakref import WeakSet
 
 from clusterconsensus.errors import ParticipantClosedError, WrongLoopError
@@ -41,6 +42,16 @@ def call_soon_if_open(
             raise  # it comes from a signal handler
         return False
     return True
+
+
+class ProcessBound:
+    """An object that refuses to be pickled with a clear error, as do the objects that hold it."""
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a store, a member, a client and their objects, such as a lock or a counter, cannot be "
+            "copied or passed to another process: pass the name, and create them in that process"
+        )
 
 
 class LoopAffinity:

@@ -1,0 +1,43 @@
+"""An object that is passed to another process is refused with the remedy."""
+
+import pickle
+
+import pytest
+
+from clusterconsensus import Store, sync
+from clusterconsensus.client import Client
+from clusterconsensus.jobs import Jobs
+from clusterconsensus.store import StoreClient
+from clusterconsensus.testing import BlockingTemporaryStore
+from tests.sync.test_repr import RECIPES
+
+ADDRESS = "127.0.0.1:1"
+
+
+def assert_refused(value):
+    with pytest.raises(TypeError, match=r"another process: .* create them in that process"):
+        pickle.dumps(value)
+
+
+@pytest.mark.parametrize("client", [StoreClient, sync.StoreClient])
+@pytest.mark.parametrize("kind", RECIPES)
+def test_recipe_is_not_pickled(client, kind):
+    assert_refused(RECIPES[kind](client(ADDRESS), "name"))
+
+
+def test_members_and_clients_are_not_pickled(tmp_path):
+    for kind in (Store, sync.Store):
+        assert_refused(kind("a", members={"a": ADDRESS}, directory=tmp_path))
+        assert_refused(kind("a", members={"a": ADDRESS}, directory=tmp_path, shared="process"))
+    assert_refused(Store("a", members={"a": ADDRESS}, directory=tmp_path).participant)
+    assert_refused(Client(ADDRESS, "shop"))
+    assert_refused(sync.Client(ADDRESS, "shop"))
+    assert_refused(Jobs(sync.StoreClient(ADDRESS)))
+
+
+def test_objects_in_use_are_not_pickled():
+    with BlockingTemporaryStore() as store, store.lease(5) as lease:
+        with (lock := store.lock("name")):
+            assert_refused(lock)
+        assert_refused(lease)
+        assert_refused(store)
