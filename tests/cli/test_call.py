@@ -73,6 +73,10 @@ class Shop(Machine):
         return str(at.date())
 
     @query
+    def owners(self) -> list[dict[int | str, str]]:
+        return [{7: "ada", "7": "bob"}, {7: "ada", "8": "bob"}]
+
+    @query
     def odd_keys(
         self,
     ) -> tuple[dict[Order, float], dict[tuple[int, bytes], None], dict[bytes, int]]:
@@ -103,6 +107,16 @@ def served(tmp_path, capsys, monkeypatch):
                     yield command
 
     return start
+
+
+@pytest.mark.essential
+def test_read_prints_both_of_two_keys_that_look_alike(served):
+    async def scenario():
+        async with served(Shop()) as command:
+            _, output, _ = await command("read", "owners")
+            assert json.loads(output) == [{"7": "ada", "'7'": "bob"}, {"7": "ada", "8": "bob"}]
+
+    run(scenario())
 
 
 @pytest.mark.essential
@@ -224,6 +238,7 @@ def test_state_that_is_no_machine_refuses_both_commands(served, state):
         ("https://example.org/?a=1", "https://example.org/?a=1"),
         ('"7"', "7"),
         ("-5", -5),
+        ('\ufeff{"a": 1}', {"a": 1}),
         ("19.90", 19.9),
         (" [1, null]\r\n", [1, None]),
     ],

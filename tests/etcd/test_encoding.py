@@ -55,6 +55,11 @@ def test_invalid_json_is_rejected_with_the_reason(reason):
     assert caught.value.code is Code.INVALID_ARGUMENT
 
 
+def test_body_may_begin_with_a_byte_order_mark():
+    body = '{"limit": 3}'.encode("utf-8-sig")
+    assert json_codec.decode(messages.RangeRequest, body) == [messages.RangeRequest(limit=3)]
+
+
 def test_alternative_json_spellings_are_accepted():
     body = rb'{"key": "-_8", "rangeEnd": "YW\nJj", "limit": 1e2, "sort_order": 2, "revision": null}'
     assert json_codec.decode(messages.RangeRequest, body) == [

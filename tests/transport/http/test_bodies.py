@@ -83,6 +83,8 @@ def test_message_matches_golden_json_and_round_trips(name: str) -> None:
     assert delivery.data == b"".join(sent)
     assert delivery.type_name == word
     assert delivery.source.id == "a"
+    (with_mark,) = reader()[0].read(word, body.decode().encode("utf-8-sig"))
+    assert with_mark.data == delivery.data
 
 
 @pytest.mark.parametrize("name", sorted(EARLIER.keys() & golden().keys()))

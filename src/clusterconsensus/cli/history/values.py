@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from clusterconsensus.cli.output import key_texts
 from clusterconsensus.codec.kinds import MAPPINGS, SEQUENCES, SETS
 from clusterconsensus.codec.records import field_names, is_model
 from clusterconsensus.machine.base import Machine, attributes_of
@@ -110,9 +111,7 @@ def plain(value: object) -> Plain:
     if type(value) is list:
         return [plain(item) for item in value]
     if isinstance(value, MAPPINGS):
-        copy = {_key_text(key): plain(item) for key, item in value.items()}
-        if len(copy) < len(value):  # such as 1 and "1"
-            copy = {repr(key): plain(item) for key, item in value.items()}
+        copy = dict(zip(key_texts(value, _key_text), map(plain, value.values()), strict=True))
         return OrderedDict(copy) if isinstance(value, OrderedDict) else copy
     if (fields := fields_of(value)) is not None:
         record = _Record(type(value).__name__, {name: plain(item) for name, item in fields.items()})
