@@ -20,13 +20,13 @@ async def test_waiter_notices_a_lowering_between_two_raisings(cluster):
 
 
 @in_virtual_time
-async def test_double_barriers_with_nested_names_are_separate(cluster):
+async def test_double_barrier_ignores_an_old_party_of_a_nested_name(cluster):
     store = cluster.process()
-    parties = [("x/1", "a"), ("x", "1/b")]
-    tasks = [await started(hold(store.double_barrier(x, 2, name), 0)) for x, name in parties]
+    await store.put("group/barrier/x/1/a", "")  # the party "a" of "x/1", as 0.17.0 writes it
+    party = await started(hold(store.double_barrier("x", 2, "1/b"), 0))
     await asyncio.sleep(5)
-    assert not any(task.done() for task in tasks)
-    await stop(*tasks)
+    assert not party.done()
+    await stop(party)
 
 
 @in_virtual_time

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from functools import reduce
 
 import pytest
 
@@ -270,6 +271,12 @@ def nested(name, contents):
     }
 
 
+def by_parts(make, name, *args, **options):
+    """Return the map or group that has the keys of a name with slashes."""
+    first, *further = name.split("/")
+    return reduce(lambda whole, each: whole.part(each), further, make(first, *args, **options))
+
+
 def pairs(seed):
     """Return names with keys, among them the words of the layout."""
     every = names(seed)
@@ -281,21 +288,25 @@ def pairs(seed):
 @in_virtual_time
 async def test_maps_contain_exactly_the_keys_below_their_name(cluster, seed):
     store, contents = cluster.process(), {}
-    mirrors = {name: await store.map(name, int).mirror().refresh() for name in names(seed)}
+    mirrors = {
+        name: await by_parts(store.map, name, int).mirror().refresh() for name in names(seed)
+    }
     for number, (name, key) in enumerate(pairs(seed)):
         contents[name, key] = number
-        await store.map(name, int).set(key, number)
-        assert await store.map(name, int).get(key) == number
+        await by_parts(store.map, name, int).set(key, number)
+        assert await by_parts(store.map, name, int).get(key) == number
     for name, mirror in mirrors.items():
         expected = nested(name, contents)
-        assert await store.map(name, int).items() == dict(await mirror.refresh()) == expected
-        async with contextlib.aclosing(store.map(name, int).watch()) as changes:
+        assert (
+            await by_parts(store.map, name, int).items() == dict(await mirror.refresh()) == expected
+        )
+        async with contextlib.aclosing(by_parts(store.map, name, int).watch()) as changes:
             seen = [await anext(changes) for _ in expected]
             assert {change.key: change.value for change in seen} == expected
         await mirror.aclose()
     for name in sorted(mirrors, key=len):
         for key in nested(name, contents):
-            await store.map(name, int).delete(key)
+            await by_parts(store.map, name, int).delete(key)
     assert (await store.range("map/")).kvs == ()
 
 
@@ -307,11 +318,15 @@ async def test_groups_contain_exactly_the_members_below_their_name(cluster, seed
     contents = {pair: b"%d" % number for number, pair in enumerate(unique.values())}
     async with contextlib.AsyncExitStack() as stack:
         for (name, member), data in contents.items():
-            await stack.enter_async_context(store.group(name, ttl=1000).join(member, data))
+            await stack.enter_async_context(
+                by_parts(store.group, name, ttl=1000).join(member, data)
+            )
         for name in names(seed):
-            async with contextlib.aclosing(store.group(name).watch()) as changes:
+            async with contextlib.aclosing(by_parts(store.group, name).watch()) as changes:
                 expected = nested(name, contents)
-                assert await store.group(name).members() == await anext(changes) == expected
+                assert (
+                    await by_parts(store.group, name).members() == await anext(changes) == expected
+                )
 
 
 @in_virtual_time
@@ -335,8 +350,8 @@ async def test_double_barriers_count_only_their_own_parties(cluster, seed):
         async with store.double_barrier(barrier, 2, name, ttl=1000):
             pass
 
-    store, every = cluster.process(), names(seed)
-    first = [await started(party(name, f"{every[-i]}|{i}")) for i, name in enumerate(every)]
+    store, every = cluster.process(), [name for name in names(seed) if "/" not in name]
+    first = [await started(party(name, f"{names(seed)[-i]}|{i}")) for i, name in enumerate(every)]
     for number, name in enumerate(every):
         assert not first[number].done()
         await asyncio.wait_for(asyncio.gather(party(name, f"{name}#{number}"), first[number]), 1)

@@ -31,7 +31,7 @@ RECIPES = {
 
 @pytest.mark.parametrize("kind", RECIPES)
 def test_recipe_shows_its_class_and_its_escaped_name_without_a_cluster(kind):
-    name = "map/ré\n\x1b"
+    name = "map:ré\n\x1b"
     assert repr(RECIPES[kind](StoreClient("127.0.0.1:1"), name)) == f"<{kind} {name!r}>"
     blocking = RECIPES[kind](sync.StoreClient("127.0.0.1:1"), name)
     assert repr(blocking) == f"<blocking {kind} {name!r}>"
