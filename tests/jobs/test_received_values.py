@@ -145,7 +145,6 @@ def test_decorator_that_cannot_take_a_keyword_gets_it_by_position(jobs, wrapper)
         (Container[date], [DAY], [DAY], None),
         (Box[int], Box(item=1), Box[int](item=1), None),
         (Iterable[str], "text", "text", None),
-        (Iterable[bytes], ["text"], ["text"], None),
         (Iterable[Order], (Order(day=DAY),), [Order(day=DAY)], None),
         (dict[str, Iterable[Iterable[date]]] | None, {"a": [[DAY]]}, {"a": [[DAY]]}, None),
         (dict[str, Decimal], {"price": Decimal(20)}, {"price": Decimal(20)}, None),
@@ -176,9 +175,8 @@ def test_argument_keeps_its_value_and_warns_once_about_a_type(
         (dict, {DAY: 1}, "date"),
         (list, [Order(day=DAY)], "Order"),
         (Line, Line(price=Decimal(1), more=Decimal(2)), "Decimal"),
-        (Iterable[Order], [RushOrder(day=DAY)], "RushOrder"),
         (Iterable, [DAY], "date"),
-        (Iterable[int], [DAY], "date"),
+        (Iterable[str], {"a": DAY}, "date"),
     ],
 )
 def test_argument_result_or_entry_that_would_change_is_refused(jobs, annotation, value, lost):
@@ -195,6 +193,17 @@ def test_argument_result_or_entry_that_would_change_is_refused(jobs, annotation,
             send(value)
     with pytest.raises(TypeError, match=f"has succeeded.*the result of task.*{remedy}"):
         run(jobs, produce)
+
+
+@pytest.mark.parametrize(
+    ("item", "value"), [(Order, RushOrder(day=DAY)), (int, DAY), (bytes, "text")]
+)
+def test_item_that_contradicts_its_iterable_is_refused(jobs, item, value):
+    @jobs.task
+    def receive(values: Iterable[item]): ...
+
+    with pytest.raises(ValueError, match="argument 'values'"):
+        receive.enqueue([value])
 
 
 @pytest.mark.essential

@@ -32,20 +32,21 @@ class UndefinedNameError(TypeError):
     """An annotation cannot be checked, because it uses a name that is not defined yet, or never."""
 
 
-def check_declared(annotation: Any, name: str) -> None:
+def check_declared(annotation: Any, name: str, *, subclassable: tuple[type, ...] = ()) -> None:
     """Check that the values of an annotation can be decoded, at any depth.
 
     The fields of a pydantic model are not checked, because the model decodes them.
 
     Arguments:
         name: What has the annotation, such as ``Shop.orders``. The error begins with it.
+        subclassable: The scalar types whose subclasses the caller decodes by itself.
 
     Raises:
         UndefinedNameError: an alias or a field uses a name that is undefined.
         TypeError: a type is unsupported. The message names an edit that keeps stored data.
     """
     try:
-        problem = _problem_in(annotation)
+        problem = _problem_in(annotation, subclassable)
     except NameError as error:
         raise UndefinedNameError(
             f"{name} has a type that needs a name which is undefined at run time ({error}): "
@@ -55,7 +56,7 @@ def check_declared(annotation: Any, name: str) -> None:
         raise TypeError(f"{name} has an unsupported type: {problem}")
 
 
-def _problem_in(annotation: Any) -> str | None:
+def _problem_in(annotation: Any, subclassable: tuple[type, ...]) -> str | None:
     """Describe the first unsupported type in an annotation, with its remedy."""
     if problem := _decoder_problem(annotation):
         return problem
@@ -70,6 +71,8 @@ def _problem_in(annotation: Any) -> str | None:
             if isinstance(each, type) and each in _checked:
                 continue
             similar.append(each)
+            if isinstance(cls, type) and issubclass(cls, subclassable):
+                continue
             if problem := _own_problem(each):
                 return place + problem
             if has_fields(cls):
@@ -77,7 +80,8 @@ def _problem_in(annotation: Any) -> str | None:
                 pending += [(part, f"in {cls.__name__}.{key}, ") for key, part in fields]
             elif isinstance(cls, type) and kind_of(ABSTRACT.get(cls, cls)).base:
                 pending += [(part, place) for part in get_args(each)]
-    _checked.update(each for similar in seen.values() for each in similar if has_fields(each))
+    if not subclassable:
+        _checked.update(each for similar in seen.values() for each in similar if has_fields(each))
     return None
 
 

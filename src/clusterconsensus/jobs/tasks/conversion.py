@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import math
-from types import GenericAlias
-from typing import Any, get_args, get_origin
+from functools import cached_property
+from typing import Any
 
-import msgspec
-
-from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.annotations import has_fields
+from clusterconsensus.codec.kinds import MAPPINGS, SEQUENCES, SIMPLE
+from clusterconsensus.codec.lost_types import LostTypes
+from clusterconsensus.codec.part_types import forms_in, undeclared_keys
 from clusterconsensus.codec.records import is_model, is_record, values_of
-from clusterconsensus.codec.round_trip import differences
 from clusterconsensus.jobs.running_job import logger
 from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, checked_json
-from clusterconsensus.store.recipes.json_values import JsonValues, decode_other
-from clusterconsensus.store.recipes.lost_types import ITERABLES, LostTypes
+from clusterconsensus.store.recipes.json_values import JsonValues, check_json_type
 
 
 class Conversion:
@@ -29,11 +27,9 @@ class Conversion:
 
     def __init__(self, what: str, kind: Any, *, is_plain: bool = False) -> None:
         self.what = what
-        try:
-            self._values = JsonValues(kind, "a reader", keeps_unset=False)  # the record has those
-        except TypeError as error:
-            raise TypeError(f"the annotation of {what} is not supported: {error}") from None
-        self._decode = msgspec.json.Decoder(kind, dec_hook=_decode_iterable).decode
+        check_json_type(kind, what)
+        self._kind = kind
+        self._values = JsonValues(kind, "a reader", keeps_unset=False)  # the record has those
         self._lost_types = LostTypes(kind)
         self._is_plain = is_plain
         self._has_warned = False
@@ -59,11 +55,21 @@ class Conversion:
 
     def load(self, data: object) -> Any:
         """Return the value of what ``convert`` or ``dump`` has returned."""
-        return self._decode(json.dumps(data))
+        return self._values.decode(json.dumps(data).encode())
+
+    @cached_property
+    def has_records(self) -> bool:
+        """Whether the annotation has a class with fields, at any depth."""
+        return any(has_fields(form.cls) for form in forms_in(self._kind))
+
+    def dropped_keys(self, data: object) -> list[object]:
+        """Return the keys that ``load`` ignores, because their records have no such field."""
+        return list(undeclared_keys(data, self._kind)) if self.has_records else []
 
     def _check_types(self, value: object, data: bytes) -> None:
         """Refuse a value that would change, and warn the first time that only a type is lost."""
-        arrived = self._decode(data)
+        arrived = self._values.decode(data)
+        self._lost_types.check(value, arrived)
         lost = [each.__name__ for each in self._lost_types.find(value, arrived)]
         if lost and not self._has_warned:
             self._has_warned = True
@@ -121,30 +127,14 @@ _check_plain = json.JSONEncoder(default=_refuse_unannotated).encode
 """Raises ``TypeError`` if a value has a part that the ``json`` module cannot encode."""
 
 
-def _decode_iterable(kind: Any, data: Any) -> Any:
-    """Decode a type that msgspec does not support, as its ``dec_hook``.
-
-    An ``Iterable[T]`` or a similar type is decoded as ``list[T]``, unless that fails or loses data.
-    """
-    if get_origin(kind) in ITERABLES and get_args(kind):
-        with contextlib.suppress(TypeError, msgspec.DecodeError):
-            decoder = msgspec.json.Decoder(
-                GenericAlias(list, get_args(kind)), dec_hook=_decode_iterable
-            )
-            items = decoder.decode(msgspec.json.encode(data))
-            loses_data = any(differences(data, items, is_json=True))
-            return data if loses_data else items
-    return decode_other(kind, data)
-
-
 def _in_json_form(value: object) -> object:
     """Return a value whose keys are text, and which has None for NaN and infinity."""
     kind = type(value)
     if is_record(kind) and not is_model(kind):
         value = values_of(value)
-    if isinstance(value, dict):
+    if isinstance(value, MAPPINGS):
         return {_key_text(key): _in_json_form(part) for key, part in value.items()}
-    if isinstance(value, list | tuple):
+    if isinstance(value, SEQUENCES):
         return [_in_json_form(part) for part in value]
     if isinstance(value, float):
         return float(value) if math.isfinite(value) else None

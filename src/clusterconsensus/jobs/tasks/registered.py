@@ -258,6 +258,7 @@ class TaskExecution(Execution[_Call]):
         definition = self.tasks.by_name.get(record.path)
         if definition is None:
             raise LookupError(f"this worker has no task {record.path!r:.200}")
+        definition.signature.check_fields(record)
         return _Call(definition, definition.signature.call_of(record), RunningTask())
 
     async def postpone(self, run: TaskTry[None], error: Exception) -> str:
@@ -366,6 +367,7 @@ class TaskExecution(Execution[_Call]):
             args=[],
             kwargs={},
             positional=None,
+            extra_keys=None,
             unset=[] if type(stored) in SIMPLE else unset_within(value, MAX_UNSET_BYTES),
             errors=[],
         )

@@ -10,6 +10,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from inspect import Parameter
 from typing import Any, Optional
 
@@ -29,7 +30,7 @@ Arguments = tuple[list[Any], dict[str, Any]]
 class Signature:
     """The parameters and the result of one function."""
 
-    def __init__(self, function: Function, name: str) -> None:
+    def __init__(self, function: Function, name: str, *, keeps_result: bool) -> None:
         self._name = name
         self._function = function
         self._signature = signature_of(function)
@@ -41,7 +42,7 @@ class Signature:
             )
             for parameter in self._signature.parameters.values()
         }
-        annotation = self._signature.return_annotation
+        annotation = self._signature.return_annotation if keeps_result else Parameter.empty
         # ``_type_of`` resolves the annotations of parameters, so the result is wrapped in one.
         returned = Parameter("result", Parameter.KEYWORD_ONLY, annotation=annotation)
         self.result = ResultConversion(f"the result of task {name!r}", _type_of(function, returned))
@@ -75,6 +76,34 @@ class Signature:
             checked_json(f"the arguments {names} of task {self._name!r}", [unnamed, named])
         is_simple = SIMPLE.issuperset(map(type, given.values()))
         return unnamed, named, [] if is_simple else unset_within(given, MAX_UNSET_BYTES)
+
+    def dropped_keys(self, args: list[Any], kwargs: dict[str, Any]) -> list[object] | None:
+        """Return the keys in stored arguments for which their records have no field.
+
+        The result is None if no parameter takes a record.
+        """
+        if not self._takes_records:
+            return None
+        arguments = self._bind(args, kwargs).arguments.items()
+        return [
+            key for name, data in arguments for key in self._conversions[name].dropped_keys(data)
+        ]
+
+    def check_fields(self, record: Record) -> None:
+        """Raise ``TypeError`` if a record in a stored call has a field that this version lacks."""
+        if record.extra_keys is None:
+            return
+        dropped = self.dropped_keys(record.args, record.kwargs) or []
+        if len(dropped) > record.extra_keys:
+            names = ", ".join(map(repr, dict.fromkeys(dropped)))
+            raise TypeError(
+                f"an argument of task {self._name!r} has a field that this worker's class lacks: "
+                f"{names:.200}"
+            )
+
+    @cached_property
+    def _takes_records(self) -> bool:
+        return any(each.has_records for each in self._conversions.values())
 
     def call_of(self, record: Record) -> Arguments:
         """Return the arguments of a stored call, by position or by name as the caller passed them.

@@ -1,0 +1,154 @@
+"""Finds the annotation of each part of a value, which may also be plain data for a record."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any, Literal, get_args
+
+from clusterconsensus.codec.annotations import alternatives, class_of, field_types, has_fields
+from clusterconsensus.codec.containers import plain_annotation
+from clusterconsensus.codec.kinds import ABSTRACT, SIMPLE, Shape, kind_of
+from clusterconsensus.codec.records import is_array_like, is_model, is_root_model, tag_of, values_of
+
+UNDECLARED = sentinel("UNDECLARED")
+"""The annotation of a part that decoding drops or rejects."""
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """One of the alternatives of an annotation, with the annotations of its parts."""
+
+    cls: Any
+    encoded_as: Shape
+    """The shape of its plain data: a record is a mapping, and a set is a sequence."""
+    fields: Mapping[object, Any] = field(default_factory=dict)
+    """The annotations of the parts that have a fixed key or index."""
+    keys: Any = UNDECLARED
+    others: Any = UNDECLARED
+    """The annotation of any further part."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it leaves the type open, like ``Any``."""
+        return self.encoded_as is Shape.UNKNOWN
+
+
+def forms_of(annotation: Any) -> tuple[Form, ...]:
+    """Return the alternatives of an annotation."""
+    try:
+        return _cached_forms(annotation)
+    except TypeError:  # a mark of ``Annotated`` may be unhashable
+        return _forms(annotation)
+
+
+def forms_in(annotation: Any, *, with_models: bool = True) -> Iterator[Form]:
+    """Yield the forms of an annotation and of its parts, at any depth."""
+    found = [annotation]
+    for current in found:  # the list grows
+        for form in forms_of(current):
+            yield form
+            if with_models or not is_model(form.cls):
+                for part in (*form.fields.values(), form.keys, form.others):
+                    if part is not UNDECLARED and part not in found:
+                        found.append(part)
+
+
+def annotated_parts(value: Any, annotation: Any) -> Iterator[tuple[object, object, Any]]:
+    """Yield the key or index of each part of a value, the part, and its annotation.
+
+    The keys of a mapping are parts too, unless they are simple. Nothing is yielded if the value has
+    the shape of no alternative.
+    """
+    while is_root_model(type(value)):
+        value = value.root
+    cls = type(value)
+    shape = kind_of(cls).shape
+    forms = forms_of(annotation)
+    items: Mapping[Any, object]
+    if shape in (Shape.SEQUENCE, Shape.SET):
+        items = dict(enumerate(value))
+        fitting = [form for form in forms if form.encoded_as is Shape.SEQUENCE]
+    elif shape in (Shape.MAPPING, Shape.RECORD):
+        items = values_of(value) if shape is Shape.RECORD else value
+        fitting = [form for form in forms if form.cls is cls]
+        fitting = fitting or [form for form in forms if form.encoded_as is Shape.MAPPING]
+    else:
+        return
+    if not fitting:
+        return
+    form = fitting[0] if len(fitting) == 1 else max(fitting, key=lambda each: _fit(each, items))
+    if shape is Shape.RECORD and form.encoded_as is Shape.SEQUENCE:
+        items = dict(enumerate([*tag_of(cls).values(), *items.values()]))
+    for key, part in items.items():
+        if type(key) not in SIMPLE:
+            yield key, key, form.keys
+        yield key, part, form.fields.get(key, form.others)
+
+
+def undeclared_keys(data: object, annotation: Any) -> Iterator[object]:
+    """Yield each key in decoded JSON for which its record has no field."""
+    for key, part, part_type in annotated_parts(data, annotation):
+        if part_type is UNDECLARED:
+            yield key
+        elif type(part) not in SIMPLE:
+            yield from undeclared_keys(part, part_type)
+
+
+def _fit(form: Form, items: Mapping[object, object]) -> tuple[bool, int]:
+    """Rank a member of a union by its tags, and then by the number of keys that it accepts."""
+    known = [(form.fields[key], part) for key, part in items.items() if key in form.fields]
+    has_tags = all(part in get_args(each) for each, part in known if class_of(each) is Literal)
+    return has_tags, len(known if form.others is UNDECLARED else items)
+
+
+def _forms(annotation: Any) -> tuple[Form, ...]:
+    forms: list[Form] = []
+    for each in alternatives(annotation):
+        if is_root_model(class_of(each)):
+            forms += forms_of(field_types(each)["root"])
+        else:
+            forms.append(_record_form(each) if has_fields(class_of(each)) else _other_form(each))
+    return tuple(forms)
+
+
+_cached_forms = lru_cache(maxsize=1024)(_forms)
+
+
+def _record_form(annotation: Any) -> Form:
+    """Describe a record, a ``TypedDict`` or a named tuple."""
+    cls = class_of(annotation)
+    types = field_types(annotation)
+    fields: dict[object, Any] = {key: Literal[tag] for key, tag in tag_of(cls).items()}
+    fields.update(zip(getattr(cls, "__struct_encode_fields__", types), types.values(), strict=True))
+    if kind_of(cls).shape is Shape.SEQUENCE or is_array_like(cls):
+        return Form(cls, Shape.SEQUENCE, dict(enumerate(fields.values())))
+    if not is_model(cls):
+        return Form(cls, Shape.MAPPING, fields)
+    for name, info in cls.model_fields.items():
+        for path in _alias_paths(info.validation_alias):
+            fields.setdefault(path[0], types[name] if len(path) == 1 else Any)
+    keeps_extra = cls.model_config.get("extra") == "allow"
+    return Form(cls, Shape.MAPPING, fields, others=Any if keeps_extra else UNDECLARED)
+
+
+def _alias_paths(alias: Any) -> list[list[str | int]]:
+    """Return the paths at which a model looks for a field, apart from its name."""
+    if alias is None or isinstance(alias, str):
+        return [[alias]] if alias else []
+    return alias.convert_to_aliases() if hasattr(alias, "choices") else [alias.path]
+
+
+def _other_form(annotation: Any) -> Form:
+    cls = class_of(annotation)
+    if not isinstance(cls, type):
+        return Form(cls, Shape.SCALAR if cls is Literal else Shape.UNKNOWN)
+    shape = kind_of(ABSTRACT.get(cls, cls)).shape
+    arguments = get_args(plain_annotation(annotation))
+    if shape is Shape.MAPPING:
+        keys, *_, values = arguments if len(arguments) > 1 else (Any, Any)
+        return Form(cls, shape, keys=keys, others=values)
+    if cls is tuple and arguments and ... not in arguments:
+        return Form(cls, shape, dict(enumerate(arguments)))
+    if shape in (Shape.SEQUENCE, Shape.SET):
+        return Form(cls, Shape.SEQUENCE, others=arguments[0] if arguments else Any)
+    return Form(cls, shape)
