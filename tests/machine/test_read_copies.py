@@ -114,7 +114,8 @@ def mutable_parts(root):
         if not (is_code or type(part) in map(type, SCALARS) or id(part) in found):
             found[id(part)] = part
             pending += gc.get_referents(part)
-    return {key: part for key, part in found.items() if not isinstance(part, tuple | frozenset)}
+    frozen = tuple | frozenset | Slotted | Frozen
+    return {key: part for key, part in found.items() if not isinstance(part, frozen)}
 
 
 class Shop(Machine):
@@ -239,7 +240,7 @@ def test_object_that_the_state_cannot_hold_stays_the_callers_own(make):
     assert copy_of_result(Plain([own]), Bank()).part[0] is own
 
 
-@pytest.mark.parametrize("value", [[1], {"a": 1}, Plain(1), Slotted(1), Model(part=1), Frozen(1)])
+@pytest.mark.parametrize("value", [[1], {"a": 1}, Plain(1), Model(part=1)])
 def test_result_of_only_scalars_is_copied_too(value):
     result = copy_of_result(value, Bank())
     assert result == value
@@ -337,3 +338,81 @@ def test_key_whose_hash_depends_on_the_identity_of_a_part_is_found_in_the_copy()
         [key] = copied
         assert key in copied
         assert key.room is not booking.room
+
+
+class FrozenModel(BaseModel, frozen=True):
+    part: Any
+
+
+@dataclass(frozen=True)
+class View:
+    part: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class Derived:
+    number: int
+
+    def __post_init__(self):
+        if self.number:
+            object.__setattr__(self, "cache", [])
+
+
+FROZEN = [
+    *(View, Slotted, Frozen, lambda part: FrozenModel(part=part), lambda part: Pair(part, 1)),
+    *(lambda part: frozendict(a=part), lambda part: (View((part,)),)),
+]
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("count", [1, 100])
+@pytest.mark.parametrize("wrap", FROZEN)
+def test_immutable_value_is_copied_only_if_it_holds_a_mutable_one(wrap, count):
+    constants = [wrap((1, Plan.PRO, Decimal(1))) for _ in range(count)]
+    assert copy_of_result(constants[0], Bank()) is constants[0]
+    assert [*map(id, copy_of_result(constants, Bank()))] == [*map(id, constants)]
+    live = [1]
+    *kept, copied = copy_of_result([*constants, wrap(live)], Bank())
+    live.clear()
+    assert copied == wrap([1])
+    assert kept[0] is constants[0]
+
+
+def test_attribute_that_a_hook_adds_to_a_frozen_record_is_copied():
+    records = [*(Derived(0) for _ in range(100)), Derived(1)]
+    assert copy_of_result(records, Bank())[-1].cache is not records[-1].cache
+
+
+def test_deep_shared_and_cyclic_frozen_records_are_examined_once():
+    deep = shared = Slotted(1)
+    for _ in range(3000):
+        deep = Slotted(deep)
+        shared = Slotted((shared, shared))
+    assert copy_of_result([deep, shared] * 10, Bank())[-1] is shared
+    cycle = Slotted(None)
+    object.__setattr__(cycle, "part", cycle)
+    copied = copy_of_result([cycle] * 10, Bank())[0]
+    assert copied.part is copied
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("wrap", [lambda batch: batch, Plain, View, lambda batch: {"rows": batch}])
+def test_generator_that_reuses_its_list_yields_each_batch(wrap):
+    def batches():
+        batch = []
+        page = wrap(batch)
+        for number in range(3):
+            batch[:] = [number]
+            yield page
+
+    assert list(copy_of_result(batches(), Bank())) == [wrap([0]), wrap([1]), wrap([2])]
+
+
+def test_items_of_a_generator_do_not_each_copy_the_state_that_they_share():
+    bank = Bank()
+    parent = bank.accounts["ada"] = Plain([])
+    parent.part += [Plain(parent) for _ in range(1000)]
+    children = list(copy_of_result((child for child in parent.part), bank))
+    parents = {id(child.part) for child in children}
+    assert len(parents) < 10
+    assert id(parent) not in parents

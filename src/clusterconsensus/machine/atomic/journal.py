@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from clusterconsensus.machine.atomic.layouts import Step, atoms, layout_of, save_shallowly
+from clusterconsensus.codec.kinds import IMMUTABLE_CONTAINERS
+from clusterconsensus.machine.atomic.layouts import LAYOUTS, Layouts, Step, save_shallowly
 
 T = TypeVar("T")
 
@@ -15,15 +16,14 @@ OBJECT_COST = 200
 REFERENCE_COST = 6
 """The work of finding out whether a reference leads to a further object."""
 
-_are_atoms = atoms.issuperset
-
 
 class Journal:
     """The steps that undo one call."""
 
-    __slots__ = ("costs", "given", "is_closed", "seen", "steps")
+    __slots__ = ("costs", "given", "is_closed", "layouts", "seen", "steps")
 
-    def __init__(self) -> None:
+    def __init__(self, layouts: Layouts) -> None:
+        self.layouts = layouts
         self.steps: list[Step] = []
         self.seen: dict[int, Any] = {}
         """The saved objects by id. Holding them keeps their ids unique."""
@@ -40,6 +40,8 @@ class Journal:
             TypeError: the changes of an object could not be undone.
         """
         seen = self.seen
+        layouts = self.layouts
+        atoms = layouts.atoms
         if type(value) in atoms or id(value) in seen:
             return value
         steps = self.steps
@@ -48,13 +50,13 @@ class Journal:
         pending = [value]
         try:
             for each in pending:  # the list grows
-                if id(each) in seen or not (layout := layout_of(type(each))):
+                if id(each) in seen or not (layout := layouts[type(each)]):
                     continue
                 seen[id(each)] = each
                 for save_part in layout:
                     references = save_part(each, steps)
                     reference_count += len(references)
-                    if not _are_atoms(map(type, references)):
+                    if not atoms.issuperset(map(type, references)):
                         pending += references
         except TypeError:
             while len(seen) > known_count:  # a second attempt must fail too
@@ -68,7 +70,7 @@ class Journal:
         """Save a container whose items cannot change, unless that was done. Return it."""
         if id(value) not in self.seen and save_shallowly(value, self.steps):
             self.seen[id(value)] = value
-            self.costs[attribute] = 0 if type(value) is tuple else len(value)
+            self.costs[attribute] = 0 if type(value) in IMMUTABLE_CONTAINERS else len(value)
         return self.save(value, attribute)
 
     def undo(self) -> None:
@@ -77,16 +79,21 @@ class Journal:
             restore(target, saved)
 
 
-def reachable(roots: Iterable[Any], boundary: type) -> dict[int, Any]:
-    """Return by id the objects within some values, without looking into those of one type."""
-    found: dict[int, Any] = {}
+def reachable(
+    roots: Iterable[Any], boundary: type | None = None, layouts: Layouts = LAYOUTS
+) -> Iterator[Any]:
+    """Yield each object within some values once, without looking into those of one type."""
+    atoms = layouts.atoms
+    found: set[int] = set()
     pending = list(roots)
-    for each in pending:  # the list grows
+    for each in pending:  # the list grows, and keeps the ids in use
         if type(each) in atoms or id(each) in found:
             continue
-        found[id(each)] = each
+        found.add(id(each))
+        yield each
         if type(each) is not boundary:
             with suppress(TypeError):  # a compiled type shows no references
-                for save_part in layout_of(type(each)):
-                    pending += save_part(each, [])
-    return found
+                for save_part in layouts[type(each)]:
+                    references = save_part(each, [])
+                    if not atoms.issuperset(map(type, references)):
+                        pending += references
