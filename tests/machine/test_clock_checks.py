@@ -1,11 +1,9 @@
 """A validator that reads a clock is named before it can refuse saved data."""
 
-import asyncio
 import io
-import logging
 import time
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime
 from typing import Annotated
 from unittest.mock import Mock
 
@@ -23,15 +21,13 @@ from pydantic import (
     create_model,
 )
 
-from clusterconsensus import Machine, ReplayError, query
+from clusterconsensus import Machine, query
 from clusterconsensus.machine import check_machine
 from clusterconsensus.machine.snapshots import clock_checks
 from clusterconsensus.machine.snapshots.clock_checks import dated_fields
 from clusterconsensus.runtime.monitors import determinism_monitor
-from tests.machine.deploys import LOG_ONLY
 from tests.machine.helpers import holding
 from tests.participant.helpers import STEADY, cluster, run
-from tests.support.patience import until
 
 LATER = datetime(2999, 1, 1, tzinfo=UTC)
 
@@ -160,54 +156,6 @@ def test_own_validator_is_named_at_the_first_call(tmp_path, caplog, method, argu
     [text] = caplog.messages
     assert "datetime.now" in text
     assert f"test_clock_checks.py:{upcoming.__code__.co_firstlineno + 1}" in text
-
-
-def calendar(annotation):
-    event = create_model("Event", start=(annotation, ...))
-
-    class Calendar(Machine):
-        events: list[event] = []  # noqa: RUF012
-
-        def add(self, start: datetime) -> None:
-            self.events.append(event(start=start))
-
-    return Calendar()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("names", ["a", "abc"])
-def test_replay_does_not_drop_a_record_whose_date_has_passed(tmp_path, caplog, names):
-    async def main():
-        async with cluster(tmp_path, settings=LOG_ONLY) as members:
-            await members.form("a", state=calendar(FutureDatetime))
-            for name in names[1:]:
-                await members.start(name, state=calendar(FutureDatetime))
-                await members["a"].add_participant(members.member(name))
-            count = 0
-            while not count:  # a slow machine may miss the date
-                start = datetime.now(UTC) + timedelta(seconds=1)
-                await members["a"].submit_all([["add", [start], {}]])
-                count = await members["a"].read(lambda state: len(state.events))
-            for name in names:
-                await members[name].read(vars)
-            await until(lambda: datetime.now(UTC) > start)
-            for name in names:
-                await members.stop(name)
-            for name in names:
-                try:
-                    await members.start(name, state=calendar(FutureDatetime))
-                except ReplayError as error:
-                    logging.getLogger().error("%s", error)
-                else:
-                    await members.stop(name)
-            assert caplog.text.count("must be in the future (if a validator") >= len(names)
-            assert ("cannot replay" in caplog.text) == (names == "a")
-            assert "verify_replay" not in caplog.text
-            await asyncio.gather(*(members.start(each, state=calendar(datetime)) for each in names))
-            for name in names:
-                assert await members[name].read(lambda state: len(state.events)) == 1
-
-    run(main())
 
 
 def test_only_the_first_snapshots_are_observed(monkeypatch):

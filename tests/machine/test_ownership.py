@@ -42,7 +42,7 @@ class Order:
     paid: int = 0
     notes: list[str] = field(default_factory=list)
 
-    @functools.cached_property
+    @property
     def label(self):
         return [self.paid]
 
