@@ -11,6 +11,8 @@ from clusterconsensus import machine
 from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, check_nesting
 from clusterconsensus.errors import ConsensusError, InvalidChangeError
 from clusterconsensus.feature_levels import OLDEST_MEMBER_LEVEL
+from clusterconsensus.machine.base import reason_of
+from clusterconsensus.machine.methods.admission import admission_of
 from clusterconsensus.machine.methods.unset_fields import UNSET_KEY, without_unset
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.state import Codec, State, hooks_of, is_built_in
@@ -91,6 +93,8 @@ class ChangeEncoder:
         self._feature_level = feature_level
         hooks = hooks_of(state)
         self._admit, self._shallow_types = hooks.admit, hooks.shallow_changes
+        if self._machine is not None and self._admit is None:
+            self._admit = admission_of(self._machine)
         # Each MessagePack container takes a byte, so short changes cannot be nested too deeply.
         self._shallow_bytes = MAX_NESTING if type(self._codec) is MsgpackCodec else 0
 
@@ -108,7 +112,7 @@ class ChangeEncoder:
             data = self._codec.encode_change(change)
         except Exception as error:
             raise InvalidChangeError(
-                f"{what} cannot be encoded: {error}: {_shortened(change)}"
+                f"{what} cannot be encoded: {reason_of(error)}: {_shortened(change)}"
             ) from error
         if len(data) > self._max_bytes and not self._fits_without_unset(change):
             raise InvalidChangeError(
@@ -120,7 +124,8 @@ class ChangeEncoder:
         except Exception as error:
             # An undecodable change in the log would stop every member permanently (R8).
             raise InvalidChangeError(
-                f"{what} can be encoded but not decoded again: {error}: {_shortened(change)}"
+                f"{what} can be encoded but not decoded again: {reason_of(error)}: "
+                f"{_shortened(change)}"
             ) from error
         if self._admit is not None:
             try:
@@ -130,9 +135,12 @@ class ChangeEncoder:
         if type(decoded) not in self._shallow_types and len(data) > self._shallow_bytes:
             try:
                 check_nesting(decoded)
-            except NestingError as error:
-                raise InvalidChangeError(f"{what}: {error}: {_shortened(change)}") from error
+            except (NestingError, MemoryError) as error:
+                raise InvalidChangeError(
+                    f"{what}: {reason_of(error)}: {_shortened(change)}"
+                ) from error
         if self._machine is not None:
+            del decoded  # a large call is held in one decoded form at a time
             room = self._max_bytes if may_attach else 0
             data = machine.screen(self._machine, self._codec, data, room, self._feature_level)
             if len(data) > self._max_bytes:

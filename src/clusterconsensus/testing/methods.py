@@ -52,6 +52,7 @@ def with_context(
     function = method.__func__
     version_in_force = chosen_version(machine, version)
     codec = MsgpackCodec()
+    codec.be_quiet()  # the annotations restore the types
     encode = result_encoder(codec)
 
     def apply(change: object, context: Context) -> bytes:

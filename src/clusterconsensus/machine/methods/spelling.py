@@ -5,13 +5,12 @@ Other unknown keys stay ignored: they come from a newer client, or from another 
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import count, repeat
 from typing import Any
 
-from clusterconsensus.codec.nesting import SETS
+from clusterconsensus.codec.kinds import MAPPINGS, SEQUENCES, SETS
 from clusterconsensus.codec.records import is_array_like, is_model, is_root_model, tag_of, values_of
 from clusterconsensus.machine.fields import Field, encode_default, record_fields
 from clusterconsensus.machine.methods import typed_dicts
@@ -66,13 +65,9 @@ def _parts(plain: Any, value: Any) -> Iterable[tuple[object, object, object]]:
         if isinstance(value, SETS):  # it has no order, so one member stands for all
             return zip(repeat(None), plain, repeat(next(iter(value), None)))
         steps = getattr(kind, "_fields", None) or count()
-        return (
-            zip(steps, plain, value, strict=False)
-            if isinstance(value, list | tuple | deque)
-            else ()
-        )
-    parts = value if isinstance(value, dict) else values_of(value)
-    if isinstance(value, dict) and len(value) == len(plain) and value.keys() != plain.keys():
+        return zip(steps, plain, value, strict=False) if isinstance(value, SEQUENCES) else ()
+    parts = value if isinstance(value, MAPPINGS) else values_of(value)
+    if isinstance(value, MAPPINGS) and len(value) == len(plain) and value.keys() != plain.keys():
         return zip(repeat(None), plain.values(), value.values())  # the keys were converted
     return [(key, part, parts[key]) for key, part in plain.items() if key in parts]
 

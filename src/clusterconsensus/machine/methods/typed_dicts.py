@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import inspect
 from functools import lru_cache
-from types import UnionType
-from typing import Annotated, Any, TypeVar, get_args, get_origin, is_typeddict
+from typing import Any, TypeVar, get_args, get_origin, is_typeddict
 
+from clusterconsensus.codec.annotations import alternatives, annotations_in
 from clusterconsensus.machine.fields import record_fields, record_types_in
 from clusterconsensus.machine.methods.method import Method
 
@@ -15,18 +15,14 @@ Choices = list[Any]
 
 
 def _choices(*annotations: Any) -> Choices:
+    """Return the alternatives of annotations. A type variable stays, as it may stand for any."""
     found = []
-    pending = list(annotations)
-    for annotation in pending:  # the list grows
-        kind = get_origin(annotation) or annotation
-        if target := getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None):
-            pending.append(target)  # NewType, and the type statement
-        elif kind is Annotated:
-            pending.append(get_args(annotation)[0])
-        elif kind is not UnionType and isinstance(kind, type | TypeVar):
-            found.append(annotation)
-        else:  # such as a union, or ``NotRequired``
-            pending += get_args(annotation)
+    for annotation in annotations:
+        options = alternatives(annotation)
+        if Any in options or isinstance(annotation, TypeVar):
+            inner = annotations_in(annotation, with_fields=False)
+            options += [each for each in inner if isinstance(each, TypeVar)]
+        found += options
     return found
 
 
@@ -66,7 +62,7 @@ def of_items(choices: Choices, value: object) -> tuple[Choices, dict[object, Cho
     for each in choices:
         kind: Any = get_origin(each)
         arguments = get_args(each)
-        if kind is None or record_fields(kind) is not None or not issubclass(type(value), kind):
+        if not isinstance(kind, type) or record_fields(kind) or not isinstance(value, kind):
             continue
         if kind is tuple and ... not in arguments:
             for index, argument in enumerate(arguments):

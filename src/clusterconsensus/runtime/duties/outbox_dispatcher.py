@@ -461,7 +461,9 @@ class Dispatcher:
     def _encode(self, key: object, performed: _Performed) -> bytes:
         method = getattr(type(self._machine), self._outbox.method)
         try:
-            _, change = call(self._machine, method, (key, performed.item, performed.result), {})
+            arguments = (key, performed.item, performed.result)
+            # Refusing the result would repeat an action that has succeeded.
+            _, change = call(self._machine, method, arguments, {}, may_lose_types=True)
             return self._encoder.encode(change, "the call with the result")
         except InvalidChangeError as error:
             raise _AttemptError(

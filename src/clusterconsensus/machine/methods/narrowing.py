@@ -1,0 +1,326 @@
+"""Gives each record in a result only the fields of its annotated class.
+
+A subclass, or a dict in place of a record, may have further fields that the caller must not see.
+An untyped part of the annotation lets every field through. A view or a generator in place of an
+abstract collection becomes a plain container, so that it can be encoded.
+
+Most results need no change. So a result is first examined by *columns*: lists of all values at one
+place of the annotation. That is many times as fast as encoding it.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
+from dataclasses import dataclass
+from itertools import chain, islice, repeat
+from typing import Any, Protocol
+
+from msgspec import UNSET, Struct
+
+from clusterconsensus.codec.annotations import (
+    alternatives,
+    annotations_in,
+    class_of,
+    field_types,
+    has_fields,
+)
+from clusterconsensus.codec.kinds import ABSTRACT, LEAVES, Shape, kind_of
+from clusterconsensus.codec.part_types import UNDECLARED, Form, forms_of
+from clusterconsensus.codec.records import (
+    column_of,
+    field_names,
+    force_setattr,
+    has_hook,
+    is_model,
+    is_record,
+    origin_of,
+    tag_of,
+    values_of,
+)
+
+type _Columns = Iterator[tuple[Place, Iterable[Any]]]
+
+
+class Place:
+    """One place of an annotation, such as the items of a list.
+
+    Arguments:
+        options: The ``alternatives`` of the annotation.
+        is_in_model: Whether pydantic encodes the values, and so decides on a dict's keys.
+        known: The places of the whole annotation, which a recursive record reaches again.
+    """
+
+    def __init__(self, options: list[Any], *, is_in_model: bool, known: list[Place]) -> None:
+        self._options = options
+        self._is_in_model = is_in_model
+        self._known = known
+        self._rules: dict[type, _Rule | None] = {}
+        self._unchanged = set(LEAVES)
+        """The classes whose values never need a change, as far as they have occurred."""
+
+    def narrow(self, value: Any) -> Any:
+        """Return a result with only the annotated fields. The value itself is not modified."""
+        return (
+            self.narrowed(value)
+            if type(value) not in self._unchanged and self._differs(value)
+            else value
+        )
+
+    def narrowed(self, value: Any) -> Any:
+        """Return a copy of a value at this place, with only the annotated fields."""
+        rule = None if type(value) in self._unchanged else self._rule_for(type(value))
+        return value if rule is None else rule.narrowed(value)
+
+    def _differs(self, result: object) -> bool:
+        """Return whether narrowing would change a result."""
+        pending: list[tuple[Place, Iterable[Any]]] = [(self, [result])]
+        seen: dict[Place, set[int]] = {}
+        while pending:
+            place, parts = pending.pop()
+            if place in seen:  # the record is recursive, so the result may have cycles
+                unseen = {id(each): each for each in parts if id(each) not in seen[place]}
+                seen[place].update(unseen)
+                parts = unseen.values()
+            else:
+                seen[place] = set()
+            column = list(parts)
+            classes = set(map(type, column))
+            for cls in classes:
+                if rule := place._rule_for(cls):
+                    values = (
+                        [each for each in column if type(each) is cls]
+                        if len(classes) > 1
+                        else column
+                    )
+                    if rule.changes(values):
+                        return True
+                    pending += rule.columns(values)
+        return False
+
+    def _rule_for(self, cls: type) -> _Rule | None:
+        if cls not in self._rules:
+            self._rules[cls] = self._new_rule(cls)
+            if self._rules[cls] is None:
+                self._unchanged.add(cls)
+        return self._rules[cls]
+
+    def _new_rule(self, cls: type) -> _Rule | None:
+        """Return how the values of a class are narrowed here, or None if they stay as they are."""
+        if kind_of(cls).shape is Shape.RECORD and (record := _record_for(cls, self._options)):
+            types = {name: [each] for name, each in field_types(record).items()}
+            fields = self._places(types, is_model=is_model(record))
+            is_needed = fields or class_of(record) is not cls
+            return _Record(class_of(record), fields) if is_needed else None
+        shape = kind_of(cls).shape
+        forms = [form for each in self._options for form in forms_of(each)]
+        is_lazy = shape is Shape.UNKNOWN and issubclass(cls, Iterable)
+        if is_lazy and any(form.cls in ABSTRACT for form in forms):
+            shape = Shape.MAPPING if issubclass(cls, Mapping) else Shape.SEQUENCE
+        if shape in (Shape.SEQUENCE, Shape.SET):
+            sequences = [form for form in forms if form.encoded_as is Shape.SEQUENCE]
+            if items := [form.others for form in sequences if form.others is not UNDECLARED]:
+                place = self._inner(items)
+                return _Items(place) if place or is_lazy else None
+            return _Positions(self._places(_field_types(sequences))) if sequences else None
+        mappings = [form for form in forms if form.encoded_as is Shape.MAPPING]
+        if shape not in (Shape.MAPPING, Shape.RECORD) or not mappings:
+            return None
+        if plain := [form for form in mappings if not has_fields(form.cls)]:
+            keys = self._inner([form.keys for form in plain])
+            values = self._inner([form.others for form in plain])
+            is_needed = shape is Shape.MAPPING and (keys or values or is_lazy)
+            return _Mapping(keys, values) if is_needed else None
+        types = _field_types(mappings)
+        keeps_keys = shape is Shape.MAPPING and (
+            self._is_in_model or any(map(_reads_other_keys, mappings))
+        )
+        return _Keyed(None if keeps_keys else frozenset(types), self._places(types))
+
+    def _places[K](self, types: dict[K, list[Any]], *, is_model: bool = False) -> dict[K, Place]:
+        inner = ((key, self._inner(each, is_model=is_model)) for key, each in types.items())
+        return {key: place for key, place in inner if place}
+
+    def _inner(self, annotations: list[Any], *, is_model: bool = False) -> Place | None:
+        options = _options_to_narrow(annotations)
+        is_in_model = self._is_in_model or is_model
+        for place in self._known:
+            if place._options == options and place._is_in_model == is_in_model:
+                return place
+        if not options:
+            return None
+        place = Place(options, is_in_model=is_in_model, known=self._known)
+        self._known.append(place)
+        return place
+
+
+def place_of(annotation: Any) -> Place | None:
+    """Return the outermost place of a result's annotation, or None if no value needs a change."""
+    options = _options_to_narrow([annotation])
+    return Place(options, is_in_model=False, known=[]) if options else None
+
+
+def _options_to_narrow(annotations: list[Any]) -> list[Any]:
+    """Return the alternatives of some annotations, or none if their values need no change."""
+    options = [each for annotation in annotations for each in alternatives(annotation)]
+    inner = map(class_of, annotations_in(*options, with_bounds=True, with_fields=False))
+    is_needed = any(
+        has_fields(each) or (isinstance(each, type) and each in ABSTRACT) for each in inner
+    )
+    is_open = any(form.is_open for each in options for form in forms_of(each))
+    return options if is_needed and not is_open else []
+
+
+def _record_for(cls: type, options: list[Any]) -> Any:
+    """Return the nearest annotated base of a record's class, or else the only one that it fills."""
+    records = [each for each in options if has_fields(class_of(each)) and is_record(class_of(each))]
+    for base in cls.__mro__:
+        exact = (each for each in records if class_of(each) is base)
+        generic = (each for each in records if origin_of(class_of(each)) is base)
+        if found := next(chain(exact, generic), None):
+            return found
+    if len(records) == 1 and field_types(records[0]).keys() <= set(_names_of(cls)):
+        return records[0]
+    return None
+
+
+def _names_of(cls: Any) -> Iterable[str]:
+    return cls.model_fields if is_model(cls) else field_names(cls) or ()
+
+
+def _field_types(forms: list[Form]) -> dict[Any, list[Any]]:
+    """Return the annotations that some forms have for each key or index."""
+    types: dict[Any, list[Any]] = {}
+    for form in forms:
+        for key, annotation in form.fields.items():
+            types.setdefault(key, []).append(annotation)
+    return types
+
+
+def _reads_other_keys(form: Form) -> bool:
+    """Return whether a model keeps the undeclared keys of a dict, or its validator sees them."""
+    return is_model(form.cls) and (form.others is not UNDECLARED or has_hook(form.cls))
+
+
+def _narrowed(place: Place | None, value: Any) -> Any:
+    return value if place is None else place.narrowed(value)
+
+
+def _like(container: Any, parts: list[Any]) -> Any:
+    """Return a container with other parts. A subclass, a view or a generator becomes plain."""
+    kind = kind_of(type(container))
+    if kind.is_declarable:
+        return kind.rebuild(container, parts)
+    plain = {} if isinstance(container, Mapping) else [] if kind.is_mutable else kind.base()
+    return kind_of(type(plain)).rebuild(plain, parts)
+
+
+class _Rule(Protocol):
+    """The narrowing of the values of one class at one place."""
+
+    def changes(self, values: list[Any]) -> bool:
+        """Return whether one of the values needs a change itself, whatever its parts are."""
+        return kind_of(type(values[0])).shape is Shape.UNKNOWN
+
+    def columns(self, values: list[Any]) -> _Columns:
+        """Yield the parts of the values, by their place."""
+
+    def narrowed(self, value: Any) -> Any:
+        """Return a copy of a value, with narrowed parts."""
+
+
+@dataclass
+class _Record(_Rule):
+    """A record, which becomes one of the annotated class."""
+
+    annotated: Any
+    fields: dict[str, Place]
+
+    def changes(self, values: list[Any]) -> bool:
+        return type(values[0]) is not self.annotated
+
+    def columns(self, values: list[Any]) -> _Columns:
+        return ((place, column_of(name, values)) for name, place in self.fields.items())
+
+    def narrowed(self, value: Any) -> Any:
+        cls = self.annotated
+        is_exact = type(value) is cls
+        fields = {
+            name: _narrowed(self.fields.get(name), part)
+            for name in (self.fields if is_exact else _names_of(cls))
+            if (part := getattr(value, name, UNSET)) is not UNSET
+        }
+        if not is_exact and is_model(cls):
+            extra = getattr(value, "model_extra", None) or {}  # dropped unless the class has them
+            return cls.model_construct(**extra | fields)
+        if not is_exact and issubclass(cls, Struct):
+            return cls(**fields)
+        record = copy(value) if is_exact else object.__new__(cls)
+        for name, part in fields.items():
+            force_setattr(record, name, part)
+        return record
+
+
+@dataclass
+class _Keyed(_Rule):
+    """A dict or an unrelated record, which becomes a dict with only ``keys``, if there are any."""
+
+    keys: frozenset[str] | None
+    fields: dict[str, Place]
+
+    def changes(self, values: list[Any]) -> bool:
+        if kind_of(type(values[0])).shape is not Shape.MAPPING:
+            return True
+        return self.keys is not None and not self.keys.issuperset(chain.from_iterable(values))
+
+    def columns(self, values: list[Any]) -> _Columns:
+        for key, place in self.fields.items():
+            yield place, [each.get(key) for each in values]
+
+    def narrowed(self, value: Any) -> Any:
+        items = value if isinstance(value, Mapping) else tag_of(type(value)) | values_of(value)
+        return {
+            key: _narrowed(self.fields.get(key), part)
+            for key, part in items.items()
+            if part is not UNSET and (self.keys is None or key in self.keys)
+        }
+
+
+@dataclass
+class _Mapping(_Rule):
+    keys: Place | None
+    values: Place | None
+
+    def columns(self, values: list[Any]) -> _Columns:
+        if self.keys:
+            yield self.keys, chain.from_iterable(values)
+        if self.values:
+            yield self.values, chain.from_iterable(each.values() for each in values)
+
+    def narrowed(self, value: Any) -> Any:
+        keys = map(_narrowed, repeat(self.keys), value)
+        return _like(value, [*keys, *map(_narrowed, repeat(self.values), value.values())])
+
+
+@dataclass
+class _Items(_Rule):
+    items: Place | None
+
+    def columns(self, values: list[Any]) -> _Columns:
+        if self.items:
+            yield self.items, chain.from_iterable(values)
+
+    def narrowed(self, value: Any) -> Any:
+        return _like(value, [_narrowed(self.items, each) for each in value])
+
+
+@dataclass
+class _Positions(_Rule):
+    """A sequence whose items have different annotations."""
+
+    places: dict[int, Place]
+
+    def columns(self, values: list[Any]) -> _Columns:
+        for index, place in self.places.items():
+            yield place, [part for each in values for part in islice(each, index, index + 1)]
+
+    def narrowed(self, value: Any) -> Any:
+        return _like(value, [_narrowed(self.places.get(at), each) for at, each in enumerate(value)])

@@ -1,0 +1,178 @@
+"""A result has only the fields of its annotated class, on every way out of a member."""
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from types import MappingProxyType
+from typing import Any, NamedTuple, TypedDict
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from clusterconsensus import Machine, query
+from clusterconsensus.codec.models import encode_canonical
+from clusterconsensus.machine.base import check_machine, method_of
+from clusterconsensus.machine.methods.queries import bind_query
+from tests.machine.helpers import NOW, through
+
+SECRET = "5ecre7"
+
+
+def family(decorate, *bases, **options):
+    """Return a record type, and a record of its subclass with a secret."""
+
+    @decorate
+    class User(*bases, **options):
+        name: str
+
+    @decorate
+    class StoredUser(User):
+        password_hash: str
+
+    return User, StoredUser(name="ada", password_hash=SECRET)
+
+
+def same(kind):
+    return kind
+
+
+FAMILIES = {
+    "dataclass": family(dataclass),
+    "slots": family(dataclass(frozen=True, slots=True)),
+    "attrs": family(attrs.define),
+    "Struct": family(same, msgspec.Struct, tag=True, forbid_unknown_fields=True),
+    "model": family(same, pydantic.BaseModel),
+    "open model": family(same, pydantic.BaseModel, extra="allow"),
+    "TypedDict": family(same, TypedDict),
+}
+User, STORED = FAMILIES["dataclass"]
+
+
+@dataclass
+class Page[T]:
+    item: T
+
+
+type Rows[T] = list[T]
+
+
+def in_named_tuple(kind, value):
+    class Row(NamedTuple):
+        number: int
+        user: kind
+
+    return Row, Row(1, value)
+
+
+def in_typed_dict(kind, value):
+    class Row(TypedDict):
+        user: kind
+
+    return Row, {"user": value}
+
+
+PLACES = {
+    "alone": lambda kind, value: (kind, value),
+    "optional": lambda kind, value: (list[kind | None], [None, value]),
+    "dict": lambda kind, value: (dict[str, list[kind]], {"a": [value]}),
+    "frozendict": lambda kind, value: (frozendict[str, kind], frozendict(a=value)),
+    "tuple": lambda kind, value: (tuple[int, kind], (1, value)),
+    "deque": lambda kind, value: (deque[kind], deque([value])),
+    "Sequence": lambda kind, value: (Sequence[kind], (value,)),
+    "view": lambda kind, value: (Iterable[kind], {1: value}.values()),
+    "proxy": lambda kind, value: (Mapping[str, kind], MappingProxyType({"a": value})),
+    "generic": lambda kind, value: (Page[kind], Page(value)),
+    "dict for a record": lambda kind, value: (Page[kind], {"item": value, "key": SECRET}),
+    "alias": lambda kind, value: (Rows[kind], [value]),
+    "named tuple": in_named_tuple,
+    "TypedDict": in_typed_dict,
+}
+
+
+def returning(annotation, value):
+    class Site(Machine, atomic_since=1):
+        @query
+        def get(self) -> annotation:
+            return value
+
+    return Site()
+
+
+def sent_by(site):
+    """Return the encoded results of a call and of a client's query."""
+    change = ["get", [], {}]
+    return map(encode_canonical, (site.apply(change, NOW), bind_query(site, change)(site)))
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("name", FAMILIES)
+def test_further_fields_are_not_sent(name, place):
+    kind, stored = FAMILIES[name]
+    annotation, value = PLACES[place](kind, stored)
+    site = returning(annotation, value)
+    for data in sent_by(site):
+        assert SECRET.encode() not in data
+        assert "ada" in repr(method_of(type(site), "get").result(msgspec.msgpack.decode(data)))
+    assert SECRET in repr(value)
+
+
+def test_subclass_within_a_model_is_narrowed():
+    model, stored = FAMILIES["model"]
+
+    class Team[T: model](pydantic.BaseModel):
+        lead: T
+        members: pydantic.RootModel[list[pydantic.SerializeAsAny[model]]]
+
+    for data in sent_by(returning(Team, Team(lead=stored, members=[stored]))):
+        assert msgspec.msgpack.decode(data) == {
+            "lead": {"name": "ada"},
+            "members": [{"name": "ada"}],
+        }
+
+
+def test_query_sends_only_the_annotated_fields_of_an_unrelated_record():
+    site = returning(FAMILIES["model"][0], STORED)
+    data = encode_canonical(bind_query(site, ["get", [], {}])(site))
+    assert msgspec.msgpack.decode(data) == {"name": "ada"}
+
+
+@pytest.mark.parametrize("annotation", [Any, type(STORED), dict[str, Any]])
+def test_fields_are_sent_if_the_annotation_allows_them(annotation):
+    value = vars(STORED) if annotation == dict[str, Any] else STORED
+    assert all(SECRET.encode() in data for data in sent_by(returning(annotation, value)))
+
+
+@dataclass
+class Node:
+    owner: User
+    links: list[Node] = field(default_factory=list)
+
+
+def test_recursive_record_is_narrowed_at_any_depth():
+    tree = Node(STORED)
+    for _ in range(20):
+        tree = Node(User("bob"), [tree])
+    assert not any(SECRET.encode() in data for data in sent_by(returning(Node, tree)))
+
+
+def test_exact_result_is_not_copied_even_with_cycles():
+    root = Node(User("bob"))
+    root.links += [Node(root.owner, [root]) for _ in range(100)]
+    site = returning(Node, root)
+    assert bind_query(site, ["get", [], {}])(site) is root
+
+
+def test_iterator_arrives_with_its_records():
+    class Site(Machine):
+        def users(self) -> Iterator[User]:
+            return (each for each in [STORED])
+
+    check_machine(Site())
+    assert next(through(Site(), Site.users)) == User("ada")
+
+
+def test_call_of_level_10_keeps_its_result():
+    result = returning(User, STORED).apply(["get", [], {}], msgspec.structs.replace(NOW, level=10))
+    assert result == STORED
