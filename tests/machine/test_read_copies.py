@@ -416,3 +416,25 @@ def test_items_of_a_generator_do_not_each_copy_the_state_that_they_share():
     parents = {id(child.part) for child in children}
     assert len(parents) < 10
     assert id(parent) not in parents
+
+
+@pytest.mark.parametrize(
+    ("base", "arguments"),
+    [
+        (list, lambda part: [[part]]),
+        (deque, lambda part: [[part], 3]),
+        (dict, lambda part: [{"a": part}]),
+        (OrderedDict, lambda part: [{"b": part, "a": 1}]),
+        (defaultdict, lambda part: [list, {"a": part}]),
+    ],
+)
+def test_subclass_of_a_container_around_a_part_of_the_state_is_copied(base, arguments):
+    class Rows(base):
+        pass
+
+    live = [1]
+    rows = Rows(*arguments(live))
+    rows.first = live
+    result = copy_of_result(rows, Bank())
+    live.clear()
+    assert (repr(result), result.first) == (repr(Rows(*arguments([1]))), [1])

@@ -77,7 +77,7 @@ def test_data_with_passed_dates_opens_after_the_checks_have_moved(
         await until(lambda: time.time() > start)
         deploy(group, "rooms", SOURCE, is_repaired=False)
         await asyncio.gather(*map(group.start, names), return_exceptions=True)
-        await until(lambda: all("move that check" in log_of(group, name) for name in names))
+        await until(lambda: all("use a plain date" in log_of(group, name) for name in names))
         await group.kill(*names)
         deploy(group, "rooms", SOURCE, is_repaired=True)
         await start_all(group)

@@ -23,6 +23,7 @@ type Column = Callable[[Collection[Any]], Iterable[Any]]
 """Returns some of the parts of values that have one type."""
 
 _flatten = chain.from_iterable
+_values_of: Callable[[Any], Iterable[Any]] = dict.values
 
 
 class Constants:
@@ -69,7 +70,7 @@ def are_constant(values: Collection[Any]) -> bool:
     pending = [(values, set(map(type, values)))]
     for parts, kinds in pending:  # the list grows
         for kind in kinds - SCALARS:
-            group = parts if len(kinds) == 1 else [each for each in parts if type(each) is kind]
+            group = parts if len(kinds) == 1 else _of_type(parts, kind)
             if (columns := _columns_of(group, kind)) is None:
                 return False
             budget -= len(group) if kind_of(kind).base is None else sum(map(len, group))
@@ -83,6 +84,10 @@ def are_constant(values: Collection[Any]) -> bool:
             except AttributeError:  # a field can still be set
                 return False
     return True
+
+
+def _of_type(values: Collection[Any], kind: type) -> list[Any]:
+    return [each for each in values if type(each) is kind]
 
 
 def _columns_of(group: Collection[Any], kind: type) -> tuple[Column, ...] | None:
@@ -107,7 +112,7 @@ def _stored_columns(cls: type) -> tuple[Column, ...] | None:
     slots = () if is_model(cls) else slots_of(cls)  # a frozen model's only describe its fields
     columns: list[Column] = [partial(map, slot.__get__) for slot in slots]
     if cls.__dictoffset__:
-        columns.append(lambda group: _flatten(map(dict.values, map(vars, group))))
+        columns.append(lambda group: _flatten(map(_values_of, map(vars, group))))
     return tuple(columns)
 
 
