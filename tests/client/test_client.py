@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from clusterconsensus import ApplyError, Member, Participant, calls, errors
+from clusterconsensus import ApplyError, Member, Participant, calls, errors, sync
 from clusterconsensus.client import Client, failover, session, submit_window
 from clusterconsensus.errors import (
     ConsensusError,
@@ -180,8 +180,8 @@ def test_retry_resolves_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None
             assert type(error) is OutcomeUnknownError
             assert error.request == 1
             assert type(await error_of(asked.retry(error))) is OutcomeUnknownError
-            assert await asked.retry(error) == [3]
-            assert await asked.retry(error) == [3], "known by now: nobody is asked"
+            assert await asked.retry(error) == 3
+            assert await asked.retry(error) == 3, "known by now: nobody is asked"
             elsewhere = Client(address, "shop")
             assert isinstance(await error_of(elsewhere.retry(late)), SessionExpiredError)
             assert await asked.submit(["apple", 1]) == 4
@@ -216,7 +216,7 @@ def test_refused_retry_keeps_outcome_unknown(monkeypatch: pytest.MonkeyPatch) ->
                 assert type(again) is OutcomeUnknownError
                 assert again.outcome is errors.Outcome.UNKNOWN
                 assert str(refusal) in str(again)
-            assert await asked.retry(error) == [3]
+            assert await asked.retry(error) == 3
 
     run(main())
 
@@ -369,7 +369,7 @@ def test_client_acknowledges_only_resolved_request_numbers(monkeypatch: pytest.M
             error = await error_of(asked.submit(0))
             assert isinstance(error, OutcomeUnknownError)
             assert await asked.submit(0) == 4
-            assert await asked.retry(error) == [3]
+            assert await asked.retry(error) == 3
             assert await asked.submit(0) == 5
         reported = [
             (call.number, call.acked_below)
@@ -513,5 +513,39 @@ def test_oversized_submit_raises_invalid_change_error() -> None:
         ):
             with pytest.raises(errors.InvalidChangeError, match="more than 10000 bytes"):
                 await client.submit("x" * 20_000)
+
+    run(main())
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("is_blocking", [False, True])
+def test_retry_returns_or_raises_what_the_first_call_would_have(monkeypatch, is_blocking):
+    monkeypatch.setattr(failover, "PAUSE_SECONDS", 100.0)  # after the first round no time is left
+    lost = OutcomeUnknownError("no response")
+    failed = [calls.Result(error=calls.failure(ApplyError("ValueError", "no apples")))]
+
+    async def check(call):
+        async def retried(name, change):
+            return await call("retry", await error_of(call(name, change)))
+
+        assert await retried("submit", "x") == [1, 2]
+        with pytest.raises(ApplyError, match="no apples"):
+            await retried("submit", "x")
+        assert await retried("submit_all", ["x"]) == [3]
+        assert [type(each) for each in await retried("submit_all", ["x"])] == [ApplyError]
+
+    async def main():
+        handler = Scripted(7, lost, done([1, 2]), lost, failed, lost, done(3), lost, failed)
+        async with served(handler) as address:
+            if is_blocking:
+                client = await asyncio.to_thread(sync.Client, address, "shop", timeout=60)
+                await asyncio.to_thread(client.__enter__)
+                try:
+                    await check(lambda name, given: asyncio.to_thread(getattr(client, name), given))
+                finally:
+                    await asyncio.to_thread(client.close)
+            else:
+                async with Client(address, "shop", timeout=60) as client:
+                    await check(lambda name, given: getattr(client, name)(given))
 
     run(main())

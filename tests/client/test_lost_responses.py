@@ -71,7 +71,7 @@ def test_retry_after_lost_response_returns_original_result(tmp_path: Path) -> No
             error = await error_of(client.submit(["slow", 1], timeout=0.5))
             assert isinstance(error, OutcomeUnknownError)
             bad.heal()
-            assert await client.retry(error) == [1]
+            assert await client.retry(error) == 1
             assert held["a"].state.items == {"slow": 1}
 
     run(main())

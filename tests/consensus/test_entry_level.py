@@ -163,6 +163,21 @@ def test_each_entry_gets_its_own_salt_once_all_members_support_that() -> None:
 
 
 @pytest.mark.essential
+def test_salt_at_the_same_position_depends_on_the_secret_of_the_master() -> None:
+    """Otherwise anyone who knows a call's position could compute its ids (R13)."""
+
+    def first_salt(secret: bytes) -> bytes:
+        one = One()
+        one.local.secret = secret
+        one.lead()
+        hear(one, SALT_LEVEL, SALT_LEVEL)
+        written(one, 1)
+        return decode_groups(one.local.log.entry(one.local.log.last_seq).payload)[0].salt
+
+    assert first_salt(b"secret") == first_salt(b"secret") != first_salt(b"another")
+
+
+@pytest.mark.essential
 def test_first_change_of_a_cluster_waits_for_the_levels_of_a_majority() -> None:
     """A level that the majority cannot decode would stop the cluster."""
     one = One()

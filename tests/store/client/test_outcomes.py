@@ -110,7 +110,7 @@ def test_an_idle_session_is_kept_while_an_outcome_is_unknown():
                 await client.submit("x")
             await asyncio.sleep(SESSION_IDLE_SECONDS + 1)
             await client.submit("y")
-            assert await client.retry(caught.value) == ["applied"]
+            assert await client.retry(caught.value) == "applied"
             assert client.members.sessions == 1
 
     simulate(main)
