@@ -173,7 +173,7 @@ async def test_slow_group_is_reported_in_parts(shops, names):
     shops.monkeypatch.setattr(
         ClassLineServer,
         "send_outcomes",
-        lambda self, ready: (parts.append(len(ready)), send(self, ready)),
+        lambda self, ready, session: (parts.append(len(ready)), send(self, ready, session)),
     )
     assert await gather(client.call(Shop.add, 0.03) for _ in range(4)) == [1, 2, 3, 4]
     assert max(shops.groups) >= 3
@@ -297,7 +297,8 @@ async def test_line_has_the_permissions_of_its_certificate(shops, permission):
     session = await access.open_session("app", "app", None)
     head = access.cluster_id(), PATIENCE
     call = line_frames.CallMethod(*head, session, 1, 1, line_frames.encode(["add", [], {}]))
-    server = ParticipantClientHandler(member).open_line(Caller("app", {Permission(permission)}))
+    caller = Caller("app", frozenset({Permission(permission)}))
+    server = ParticipantClientHandler(member).open_line(caller)
     server.attach(transport := Recorder(), lambda: None)
     server.receive(line_frames.frame(1, call))
     await until(lambda: transport.written)

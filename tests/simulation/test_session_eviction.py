@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from clusterconsensus.runtime.apply_loop import FETCH_SECONDS
 from clusterconsensus.settings import KIB, Settings
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.machine import Machine
@@ -105,7 +106,7 @@ def test_cached_session_results_are_bounded() -> None:
             till = Till(machine, f"{number}")
             for _ in range(5):
                 await till.submit()
-        await asyncio.sleep(1)
+        await asyncio.sleep(1.5 * FETCH_SECONDS)
         taken = await machine.ask(lambda asked: asked.snapshot())
         assert 32 * KIB < taken.size_bytes < 80 * KIB, "of 300 KiB of results"
 

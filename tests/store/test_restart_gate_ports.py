@@ -12,9 +12,7 @@ from clusterconsensus.etcd import EtcdFront
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.store import Store, StoreClient
 from clusterconsensus.store.member.line_server import LineServer
-from clusterconsensus.store.member.restart_gate import RestartGate
 from clusterconsensus.store.replicated.leases import Leases
-from tests.support.patience import until
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +21,7 @@ HERE = "127.0.0.1:0"
 
 @asynccontextmanager
 async def restarted(tmp_path, monkeypatch):
-    """Provide a restarted store, which deletes its expired key only once a request waits for it."""
+    """Provide a restarted store, whose master never deletes the expired key."""
 
     def opened(skew):
         environment = Environment(wall_seconds=lambda: time.time() + skew)
@@ -31,27 +29,27 @@ async def restarted(tmp_path, monkeypatch):
 
     async with opened(0) as store:
         await store.put("key", "value", ttl=600)
-    due = Leases.due
-    wait = RestartGate.wait
-    waits = []
-    monkeypatch.setattr("clusterconsensus.store.member.restart_gate.MAX_WAIT_SECONDS", 60)
-    monkeypatch.setattr(Leases, "due", lambda *given: due(*given) if waits[1:] else iter(()))
-    monkeypatch.setattr(RestartGate, "wait", lambda *given: waits.append(1) or wait(*given))
+    monkeypatch.setattr(Leases, "due", lambda *given: iter(()))
     async with opened(1000) as store:
-        await until(lambda: waits)  # the store's own wait
         yield store
 
 
-def test_etcd_port(tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_transaction", [False, True])
+@pytest.mark.parametrize("serializable", [False, True])
+def test_etcd_port(tmp_path, monkeypatch, is_transaction, serializable):
     async def main():
         async with (
             restarted(tmp_path, monkeypatch) as store,
             EtcdFront(store, HERE) as front,
             aiohttp.ClientSession() as session,
         ):
-            url = f"http://{front.address}/v3/kv/range"
-            async with session.post(url, json={"key": "a2V5"}) as response:
-                assert set(await response.json()) == {"header"}
+            await store.participant.wait_for_master()
+            await store.participant.read(lambda _: None)
+            request = {"key": "a2V5", "serializable": serializable}
+            url = f"http://{front.address}/v3/kv/{'txn' if is_transaction else 'range'}"
+            body = {"success": [{"request_range": request}]} if is_transaction else request
+            async with session.post(url, json=body, raise_for_status=True) as response:
+                assert "a2V5" not in await response.text()
 
     asyncio.run(main())
 

@@ -7,13 +7,25 @@ import time
 
 import pytest
 
-from clusterconsensus import ConsensusError, sync
+from clusterconsensus import ConsensusError, OverloadedError, ReadFailedError, sync
 from clusterconsensus.feature_levels import KEY_CLOCK_LEVEL
 from clusterconsensus.runtime.environment import Environment
+from clusterconsensus.store.member import restart_gate
 from clusterconsensus.store.member.lease_expiry import LeaseExpiry
 from clusterconsensus.store.member.time_of_day import TimeOfDay
 from clusterconsensus.store.model.errors import InvalidOperationError
-from clusterconsensus.store.model.operations import CheckpointLeases, GrantLease, KeyClock, Put
+from clusterconsensus.store.model.operations import (
+    CheckpointLeases,
+    Compare,
+    CompareResult,
+    CompareTarget,
+    Delete,
+    GrantLease,
+    KeyClock,
+    Put,
+    Range,
+    Transaction,
+)
 from clusterconsensus.store.model.validation import check
 from clusterconsensus.store.replicated.leases import Leases
 from tests.store.client.rig import simulate
@@ -113,7 +125,56 @@ async def test_backlog_after_a_stop_leaves_requests_time_to_succeed(rig, monkeyp
     began = rig.world.now
     calls = store.counter("runs").add(timeout=0.4), store.get("other", timeout=0.4)
     assert await asyncio.gather(*calls) == [1, None]
-    assert 0.15 < rig.world.now - began < 0.3
+    assert rig.world.now - began < 0.15
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("is_client", [False, pytest.param(True, marks=pytest.mark.slow)])
+@simulated
+async def test_no_request_sees_an_expired_key_during_a_backlog(rig, monkeypatch, is_client):
+    (store,) = await rig.cluster("a")
+    for key in ("get", "local", "range/1", "range/2", "count/1", "compare", "delete", "put"):
+        await store.put(key, "", ttl=60)
+    await store.put("range/3", "", ttl=DAY)
+    await store.map("carts", int).set("ann", 1, ttl=60)
+    await store.counter("runs", ttl=60).add()
+    end_no_leases(monkeypatch)
+    (member,) = await restart(rig, 100)
+    await asyncio.sleep(30)
+    store = await rig.client() if is_client else member
+    assert await store.get("get") is None
+    assert await store.get("local", consistency="local") is None
+    [page, count] = await store.ask_all(
+        [Range(b"range/", b"range0", limit=1), Range(b"count/", b"count0", count_only=True)]
+    )
+    assert ([kv.key for kv in page.kvs], page.more, count.count) == ([b"range/3"], False, 0)
+    assert await store.map("carts", int).get("ann") is None
+    assert await store.counter("runs", ttl=60).add() == 1
+    is_missing = Compare(b"compare", CompareTarget.VERSION, CompareResult.EQUAL, 0)
+    assert (await store.change(Transaction((is_missing,), (Put(b"x"),)))).succeeded
+    assert (await store.change(Delete(b"delete"))).deleted == 0
+    assert (await store.change(Put(b"put", want_previous=True))).previous is None
+    assert member.state.may_have_expired_keys
+
+
+@pytest.mark.parametrize("limit", ["MAX_EXAMINED_KEYS", "MAX_REVOKED_LEASES"])
+@simulated
+async def test_request_with_too_many_expired_keys_fails_until_they_are_deleted(
+    rig, monkeypatch, limit
+):
+    (store,) = await rig.cluster("a")
+    for key in "xyz":
+        await store.put(key, "", ttl=60)
+    monkeypatch.setattr(restart_gate, limit, 2)
+    with monkeypatch.context() as patch:
+        end_no_leases(patch)
+        (store,) = await restart(rig, 100)
+        await store.participant.wait_for_master()
+        with pytest.raises(ReadFailedError, match="keys that expired"):
+            await store.range(timeout=0.3)
+        with pytest.raises(OverloadedError, match="keys that expired"):
+            await store.change(Delete(b"x", b"\0"), timeout=0.3)
+    assert (await store.range()).count == 0
 
 
 @pytest.mark.slow

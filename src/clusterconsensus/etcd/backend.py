@@ -9,6 +9,8 @@ from collections.abc import Awaitable, Callable
 from hashlib import blake2b
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.etcd.budget import TimeSlicer
 from clusterconsensus.etcd.errors import LEADER_FAILED, NO_LEADER, Code, EtcdError, translated
@@ -16,9 +18,10 @@ from clusterconsensus.etcd.leader import LeaderMonitor
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.runtime.status import Status
 from clusterconsensus.store.local import StoreOnParticipant
+from clusterconsensus.store.member.restart_gate import ranges_read_by
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.errors import QuotaExceededError
-from clusterconsensus.store.model.operations import Change, Range, RangeResult, Result
+from clusterconsensus.store.model.operations import Change, Range, RangeResult, Result, Transaction
 
 ResultT = TypeVar("ResultT")
 
@@ -125,6 +128,7 @@ class Backend:
         """Read a range."""
         return await self.look(
             lambda state: state.read_ranges([query])[0],
+            request=query,
             serializable=serializable,
             paced=bool(query.range_end or query.revision),
         )
@@ -133,12 +137,14 @@ class Backend:
         self,
         read: Callable[[StoreState], ResultT],
         *,
+        request: Range | Transaction | None = None,
         serializable: bool = False,
         paced: bool = True,
     ) -> ResultT:
         """Call ``read`` with the current state.
 
         Arguments:
+            request: What ``read`` executes, if it returns keys that can expire.
             serializable: Use the local state. While there is a leader, it includes every write
                 that this member has acknowledged.
             paced: False if ``read`` takes constant time.
@@ -151,6 +157,12 @@ class Backend:
         ):
             with contextlib.suppress(EtcdError):  # the leader has just failed
                 await self.catch_up()
+        if request and self.state.may_have_expired_keys and self.state.leases.has_expiring_keys():
+            # The store's own read deletes the keys that have expired during a stop.
+            counts = [replace(each, count_only=True) for each in ranges_read_by([request])]
+            await self._while_led(
+                self.store.ask_all(counts, timeout=self._timeout_seconds), NO_LEADER
+            )
         if paced:
             await self.slicer.pace()
         try:
@@ -163,8 +175,6 @@ class Backend:
         await self._while_led(
             self.store.participant.read(lambda _: None, timeout=self._timeout_seconds), NO_LEADER
         )
-        if self.state.may_have_expired_keys:  # any read of the store waits for their deletion
-            await self._while_led(self.store.ask_all([], timeout=self._timeout_seconds), NO_LEADER)
 
     async def in_time(self, call: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Make a call that changes the cluster, once there is a leader.

@@ -43,7 +43,9 @@ class KV:
         operations = (*request.success, *request.failure)
         is_local = bool(operations) and all(each.request_range.serializable for each in operations)
         return self._response(
-            await self._backend.look(lambda state: state.look(transaction), serializable=is_local)
+            await self._backend.look(
+                lambda state: state.look(transaction), request=transaction, serializable=is_local
+            )
         )
 
     async def compact(self, request: messages.CompactionRequest) -> Response:

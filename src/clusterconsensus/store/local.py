@@ -28,7 +28,6 @@ from clusterconsensus.store.caller.arguments import request_timeout
 from clusterconsensus.store.member.housekeeping import HistoryRetention, Housekeeping
 from clusterconsensus.store.member.inspector import Inspector
 from clusterconsensus.store.member.pacing import ReadPacer, wait_for_reader
-from clusterconsensus.store.member.restart_gate import depend_on_keys
 from clusterconsensus.store.member.service import StoreService
 from clusterconsensus.store.member.staleness import BoundedStalenessWatch
 from clusterconsensus.store.member.state import StoreState
@@ -263,9 +262,8 @@ class StoreOnParticipant(BaseStore):
         # In a new cluster, a call without a timeout waits until all members have started.
         if not self._has_formed and timeout is None:
             await self._until_formed()
-        if self.state.may_have_expired_keys and depend_on_keys([change]):
-            default_seconds = self.participant.settings.submit_timeout_seconds
-            timeout = await self._reads.restart_gate.wait(timeout, default_seconds)
+        if self.state.may_have_expired_keys:
+            timeout = await self._reads.restart_gate.before_changes([change], timeout)
         started = self._clock()
         # The etcd front end sets this hook, to delay a change until its client has read the earlier
         # results.
@@ -344,13 +342,14 @@ class StoreOnParticipant(BaseStore):
         if not self._has_formed and timeout is None:
             await self._until_formed()
         return await self._reads.read(
-            lambda: self.state.read_ranges(questions), timeout, consistency=consistency
+            lambda: self.state.read_ranges(questions), questions, timeout, consistency=consistency
         )
 
     async def _time_left(self, query: TimeLeft, timeout: float | None) -> float | None:
         if not self._has_formed and timeout is None:
             await self._until_formed()
-        return await self._reads.read(lambda: self.state.seconds_left(query.key), timeout)
+        ranges = [Range(query.key)]
+        return await self._reads.read(lambda: self.state.seconds_left(query.key), ranges, timeout)
 
     def _is_first_waiter(self, key: bytes, token: int) -> bool:
         return self.state.space.first_waiter(key) == (key, token)

@@ -20,8 +20,8 @@ BILL = ["bill", ["order", 900], {}]
 
 
 class Billing(Machine, atomic_since=1):
-    unpaid: Table[str, int] = {}
-    paid: Table[str, bool] = {}
+    unpaid: Table[str, int] = {}  # noqa: RUF012
+    paid: Table[str, bool] = {}  # noqa: RUF012
 
     def bill(self, key: str, cents: int) -> None:
         self.unpaid[key] = cents

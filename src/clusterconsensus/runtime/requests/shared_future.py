@@ -51,6 +51,11 @@ class SharedFuture:
             self.error = error
             self._wake_soon()
 
+    def settle_now(self) -> None:
+        """Complete the future, and run each waiter until it suspends. No task may call this."""
+        self.done = True
+        self._wake()
+
     def __await__(self) -> Generator[SharedFuture, None, None]:
         """Suspend the task until the future is settled, and raise its error if it has one."""
         while not self.done:  # another waiter's cancellation wakes this task too

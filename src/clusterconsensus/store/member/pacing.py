@@ -7,7 +7,7 @@ work limit, but without pauses between them they would delay heartbeats and caus
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
@@ -15,7 +15,7 @@ from clusterconsensus.errors import ReadFailedError
 from clusterconsensus.participant import Participant
 from clusterconsensus.store.member.restart_gate import RestartGate
 from clusterconsensus.store.member.state import StoreState
-from clusterconsensus.store.model.operations import Change
+from clusterconsensus.store.model.operations import Change, Range
 
 T = TypeVar("T")
 
@@ -39,18 +39,28 @@ class ReadPacer:
         self._queue = asyncio.Lock()
         """Lets the reads that had to wait run one at a time."""
 
-    async def read(self, query: Callable[[], T], timeout: float | None, **options: Any) -> T:
+    async def read(
+        self, query: Callable[[], T], ranges: Sequence[Range], timeout: float | None, **options: Any
+    ) -> T:
         """Run ``query`` with the consistency of ``Participant.read``, and return its result.
 
         If earlier reads have done too much work without a pause, the query first waits for one, so
         that the event loop can send heartbeats. Raises ``ReadFailedError`` if that exceeds the
         timeout.
+
+        Arguments:
+            ranges: The keys that the query reads. Only the ``RestartGate`` needs them.
         """
         participant = self._participant
         state = self._state
-        if state.may_have_expired_keys and options.get("consistency") != "local":
-            default_seconds = participant.settings.read_timeout_seconds
-            timeout = await self.restart_gate.wait(timeout, default_seconds)
+        if state.may_have_expired_keys and ranges:
+            must_wait = True
+            if options.get("consistency") == "local":  # it needs the master only for such keys
+                must_wait = await participant.read(
+                    lambda _: state.leases.has_expiring_keys(), timeout=timeout, **options
+                )
+            if must_wait:
+                timeout = await self.restart_gate.before_read(ranges, timeout)
         started = asyncio.get_running_loop().time()
         # Usually the query runs at once. Its result is wrapped in a list, so that an empty list can
         # mean that the query has not run, because a pause is due.

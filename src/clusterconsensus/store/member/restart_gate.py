@@ -1,32 +1,71 @@
-"""Keeps a member's first requests from seeing keys that expired while the cluster was stopped."""
+"""Keeps a member's requests from seeing keys that expired while the cluster was stopped (T11).
+
+The master deletes those keys in batches, which takes long if there are many. Meanwhile a request
+deletes the expired keys of its own ranges. If those are too many, it waits for the master.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, islice
 from typing import Any
 
-from clusterconsensus.errors import ConsensusError
+from clusterconsensus.errors import (
+    ConsensusError,
+    NoMasterError,
+    NotAppliedError,
+    OutcomeUnknownError,
+    OverloadedError,
+    ReadFailedError,
+)
 from clusterconsensus.participant import Participant
 from clusterconsensus.store.member.state import StoreState
-from clusterconsensus.store.model.atomic_operations import Add, PutIf
-from clusterconsensus.store.model.operations import Change, Delete, Put, Transaction
-from clusterconsensus.store.replicated.leases import Kind
+from clusterconsensus.store.model.atomic_operations import Add, AppendMany, PutIf
+from clusterconsensus.store.model.keys import key_bounds
+from clusterconsensus.store.model.operations import (
+    Change,
+    Compare,
+    Delete,
+    Put,
+    Range,
+    RevokeLease,
+    Transaction,
+)
+from clusterconsensus.store.model.validation import walk
+from clusterconsensus.store.replicated.leases import Kind, LeaseRecord
 
-MAX_WAIT_SECONDS = 5.0
-"""How long requests wait for the deletions. A huge backlog must not make a store unavailable."""
+MAX_EXAMINED_KEYS = 20_000
+MAX_REVOKED_LEASES = 256
+"""A request with more keys in its ranges, or with more expired ones, waits for the master."""
 
 POLL_SECONDS = 0.005
 
+_BACKLOG = (
+    "the request timed out while the store was deleting the keys that expired during its stop; "
+    "try again later"
+)
 
-def depend_on_keys(changes: Iterable[Change]) -> bool:
-    """Return whether an expired key could affect the result of any of these changes."""
-    return any(
-        isinstance(each, Add | PutIf | Transaction | Delete)
-        or (isinstance(each, Put) and each.want_previous)
-        for each in changes
-    )
+
+def ranges_read_by(requests: Iterable[Change | Range]) -> list[Range]:
+    """Return the ranges in which an expired key could affect the result of any of these requests.
+
+    A cache's entries have deadlines of their own, which its changes check.
+    """
+    ranges = []
+    parts = (walk(each) if isinstance(each, Transaction) else [each] for each in requests)
+    for part in chain.from_iterable(parts):
+        match part:
+            case Range() | Compare() | Delete():
+                ranges.append(Range(part.key, part.range_end))
+            case Add() | PutIf():
+                ranges.append(Range(part.key))
+            case Put() if part.want_previous or part.ignore_value or part.ignore_lease:
+                ranges.append(Range(part.key))
+            case AppendMany():
+                ranges += (Range(key) for key, _ in part.revisions)
+    return ranges
 
 
 async def _wait_while(condition: Callable[[], bool]) -> None:
@@ -35,7 +74,7 @@ async def _wait_while(condition: Callable[[], bool]) -> None:
 
 
 class RestartGate:
-    """A wait for the master to count a stop (T11), and to delete the keys that expired in it.
+    """A wait for the master to count a stop, and for the deletion of the keys that expired in it.
 
     It applies while ``state.may_have_expired_keys`` is set, and clears that flag.
     """
@@ -44,57 +83,128 @@ class RestartGate:
         self._participant = participant
         self._state = state
         self._queue = asyncio.Lock()
-        """Lets only one request poll."""
-        self._opens_at: float | None = None
-        """When the wait ends at the latest; None until this member has caught up with a master."""
+        """Lets only one request poll for the end of all deletions."""
 
     async def open(self) -> None:
         """Wait without a request, so that a backlog of much later cannot delay the first one."""
         with contextlib.suppress(ConsensusError):
-            await self._participant.wait_for_master()
-            await self.wait(None, 4 * MAX_WAIT_SECONDS)
+            while self._state.may_have_expired_keys:
+                await self._participant.wait_for_master()
+                with contextlib.suppress(ReadFailedError):
+                    await self._participant.read(lambda _: None)
+                    await self._until_all_deleted()
 
-    async def wait(self, timeout: float | None, default_seconds: float) -> float | None:
-        """Wait within a request's timeout, and return the timeout that is left for the request.
+    async def before_read(self, ranges: Sequence[Range], timeout: float | None) -> float:
+        """Wait until some ranges have no expired key, and return the rest of the read's timeout.
 
-        The deletions get half of the timeout, so that a backlog makes no request fail.
-        This raises no ``ConsensusError``: the request then fails with the error that suits it.
+        Raises:
+            ConsensusError: as for ``Participant.read``.
         """
-        if not self._state.may_have_expired_keys:
+        seconds = self._participant.settings.read_timeout_seconds if timeout is None else timeout
+        try:
+            return await self._wait(ranges, seconds)
+        except TimeoutError:
+            raise ReadFailedError(_BACKLOG) from None
+
+    async def before_changes(
+        self, changes: Iterable[Change], timeout: float | None
+    ) -> float | None:
+        """Like ``before_read``, for the keys on which some changes depend.
+
+        Raises:
+            NotAppliedError: the wait timed out.
+        """
+        if not (ranges := ranges_read_by(changes)):
             return timeout
+        seconds = self._participant.settings.submit_timeout_seconds if timeout is None else timeout
+        try:
+            return await self._wait(ranges, seconds)
+        except ReadFailedError as error:
+            raise NoMasterError(f"the change was not sent: {error}") from None
+        except TimeoutError:
+            raise OverloadedError(_BACKLOG) from None
+
+    async def _wait(self, ranges: Sequence[Range], seconds: float) -> float:
         loop = asyncio.get_running_loop()
-        seconds = default_seconds if timeout is None else timeout
         ends_at = loop.time() + seconds
-        with contextlib.suppress(ConsensusError, TimeoutError):
-            await self._participant.read(lambda _: None, timeout=seconds)
-            async with asyncio.timeout((ends_at - loop.time()) / 2), self._queue:
-                if self._state.may_have_expired_keys:
-                    await self._until_deleted()
-                    self._state.may_have_expired_keys = False
+        await self._participant.read(lambda _: None, timeout=seconds)
+        async with asyncio.timeout_at(ends_at):
+            await self._clear(ranges)
         return max(POLL_SECONDS, round(ends_at - loop.time(), 2))
 
-    async def _until_deleted(self) -> None:
+    async def _clear(self, ranges: Sequence[Range]) -> None:
+        """Delete the expired keys of some ranges, or wait for the master to delete all."""
+        participant = self._participant
+        await _wait_while(self._awaits_key_clock)
+        while self._state.may_have_expired_keys:
+            # As a query, the search gets a time slice.
+            expired = await participant.read(
+                lambda _: self._expired_in(ranges), consistency="local"
+            )
+            if expired is None:
+                await self._until_all_deleted()
+            elif expired:
+                await self._revoke(expired)
+                await asyncio.sleep(POLL_SECONDS)
+            else:
+                return
+
+    async def _revoke(self, leases: list[LeaseRecord]) -> None:
+        """Try to end the leases that have a deadline. The others must first get it."""
+        dated = (lease for lease in leases if lease.deadline_ms)
+        if changes := [RevokeLease(lease.id, lease.renewals, lease.granted) for lease in dated]:
+            with contextlib.suppress(NotAppliedError, OutcomeUnknownError):
+                await self._participant.submit_all(changes)
+
+    def _expired_in(self, ranges: Sequence[Range]) -> list[LeaseRecord] | None:
+        """Return the leases of the expired keys in some ranges; None if there are too many."""
+        keys = self._state.space.keys
+        in_ranges = chain.from_iterable(keys.values(*key_bounds(each)) for each in ranges)
+        entries = list(islice(in_ranges, MAX_EXAMINED_KEYS + 1))
+        if len(entries) > MAX_EXAMINED_KEYS:
+            return None
+        leases = (self._state.leases[kv.lease] for kv in entries if kv.lease)
+        expired = list(islice(filter(self._has_expired, leases), MAX_REVOKED_LEASES + 1))
+        return None if len(expired) > MAX_REVOKED_LEASES else expired
+
+    def _has_expired(self, lease: LeaseRecord) -> bool:
+        """Return whether a lease is that of a key, and had run out at the latest checkpoint.
+
+        Without a deadline that is only likely, because ``origin_ms`` is an upper bound.
+        """
+        leases = self._state.leases
+        now_ms = leases.now_ms(Kind.KEY)
+        if lease.deadline_ms:
+            # An overdue lease gets the millisecond after its checkpoint as its deadline.
+            return lease.kind is Kind.KEY and lease.deadline_ms <= now_ms + 1
+        if leases.key_clock is None:
+            return False
+        return 0 < lease.started_ms < leases.key_clock.origin_ms + now_ms - 1000 * lease.ttl
+
+    async def _until_all_deleted(self) -> None:
         state = self._state
-        self._opens_at = self._opens_at or asyncio.get_running_loop().time() + MAX_WAIT_SECONDS
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(self._opens_at):
-                await _wait_while(self._awaits_checkpoint)
-                # An overdue lease gets the millisecond after its checkpoint as its deadline.
-                due_ms = state.leases.now_ms(Kind.KEY) + 1
-                await _wait_while(lambda: self._has_key_due_at(due_ms))
+        async with self._queue:
+            if not state.may_have_expired_keys:
+                return
+            await _wait_while(self._awaits_checkpoint)
+            due_ms = state.leases.now_ms(Kind.KEY) + 1  # keys that expire later must not prolong it
+            await _wait_while(lambda: self._has_key_due_at(due_ms))
+            state.may_have_expired_keys = False
 
     def _has_key_due_at(self, due_ms: int) -> bool:
         earliest = self._state.leases.earliest_per_priority()
         return any(lease.kind is Kind.KEY and lease.deadline_ms <= due_ms for lease in earliest)
 
-    def _awaits_checkpoint(self) -> bool:
-        """Return whether the master has yet to log the key clock, or the age of an expired key."""
+    def _awaits_key_clock(self) -> bool:
+        """Return whether keys can expire, and the master has yet to log the key clock."""
         driver = self._participant.client_access.driver()
         leases = self._state.leases
         if driver is None or leases.key_clock is None:
             return False
-        if leases.key_clock.term < driver.replica.local.master_ballot.instance:
-            return leases.has_expiring_keys()
-        unix_ms = leases.key_clock.origin_ms + leases.now_ms(Kind.KEY)
-        undated = leases.undated.values()
-        return any(0 < lease.started_ms < unix_ms - 1000 * lease.ttl for lease in undated)
+        is_outdated = leases.key_clock.term < driver.replica.local.master_ballot.instance
+        return is_outdated and leases.has_expiring_keys()
+
+    def _awaits_checkpoint(self) -> bool:
+        """Return whether the master has yet to log the key clock, or the age of an expired key."""
+        undated = self._state.leases.undated.values()
+        return self._awaits_key_clock() or any(map(self._has_expired, undated))

@@ -1,0 +1,158 @@
+"""Queries take turns with a member's other work, and none runs once its caller has gone."""
+
+import asyncio
+import contextlib
+import functools
+
+import msgspec
+import pytest
+
+from clusterconsensus import Participant, ReadFailedError, query
+from clusterconsensus.client import class_lines
+from clusterconsensus.runtime.environment import Environment
+from clusterconsensus.runtime.requests.query_slices import QuerySlices
+from clusterconsensus.util.clock import boot_seconds
+from tests.client import line_helpers
+from tests.client.line_helpers import Shop, with_shops
+from tests.participant.helpers import STEADY
+from tests.support.patience import until
+
+COUNT = 20
+SETTINGS = msgspec.structs.replace(STEADY, apply_slice_seconds=0.01)
+
+
+class Timeline:
+    """A member's clock, which a slow query advances, and the iteration in which each one ran."""
+
+    def __init__(self):
+        self.skipped_seconds = 0.0
+        self.iteration = 0
+        self.runs = []
+
+    def clock(self):
+        return boot_seconds() + self.skipped_seconds
+
+    def spend(self):
+        self.skipped_seconds += 2 * SETTINGS.apply_slice_seconds
+        self.runs.append(self.iteration)
+
+    @contextlib.contextmanager
+    def counting(self):
+        def count():
+            nonlocal handle
+            self.iteration += 1
+            handle = loop.call_soon(count)
+
+        loop = asyncio.get_running_loop()
+        handle = loop.call_soon(count)
+        try:
+            yield
+        finally:
+            handle.cancel()
+
+
+timeline = Timeline()
+
+
+class Reports(Shop):
+    @query
+    def report(self, key: int) -> int:
+        timeline.spend()
+        return key
+
+
+async def start(shops):
+    timeline.runs.clear()
+    shops.monkeypatch.setattr(line_helpers, "Shop", Reports)
+    member = functools.partial(Participant, environment=Environment(clock=timeline.clock))
+    shops.monkeypatch.setattr(line_helpers, "Participant", member)
+    return await shops.start(settings=SETTINGS)
+
+
+async def first_result(reader, key):
+    async with contextlib.aclosing(reader.watch(Reports.report, key)) as watch:
+        return await anext(watch)
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("route", ["member", "local", "member's watch", "line", "http", "watch"])
+@with_shops
+async def test_slow_queries_run_in_separate_iterations_of_the_loop(shops, route):
+    reader = await start(shops)
+    if route in ("line", "http", "watch"):
+        reader = await shops.client()
+    if route == "http":
+        shops.monkeypatch.setattr(class_lines, "LARGE_BYTES", 0)
+    read = functools.partial(reader.read, Reports.report)
+    if route == "local":
+        read = functools.partial(read, consistency="local")
+    elif route.endswith("watch"):
+        read = functools.partial(first_result, reader)
+    with timeline.counting():
+        assert await asyncio.gather(*map(read, range(COUNT))) == [*range(COUNT)]
+    assert len(set(timeline.runs)) == len(timeline.runs) >= COUNT
+
+
+@with_shops
+async def test_quick_queries_do_not_wait_for_all_slow_ones(shops):
+    member = await start(shops)
+    slow = asyncio.gather(*(member.read(Reports.report, key) for key in range(COUNT)))
+    quick = [member.read(lambda _: len(timeline.runs)) for _ in range(COUNT)]
+    assert max(await asyncio.gather(*quick)) < COUNT / 2
+    await slow
+
+
+@with_shops
+async def test_work_on_a_result_counts_towards_the_slice(shops):
+    async def read_and_encode():
+        await member.read(Reports.sum)
+        timeline.spend()
+
+    member = await start(shops)
+    with timeline.counting():
+        await asyncio.gather(*(read_and_encode() for _ in range(COUNT)))
+    assert len(set(timeline.runs)) == COUNT
+
+
+@contextlib.contextmanager
+def without_turns(monkeypatch):
+    """Let all queries wait during a block. Provide a function that counts them."""
+    held = []
+    with monkeypatch.context() as patch:
+        patch.setattr(QuerySlices, "begin", lambda self: False)
+        patch.setattr(QuerySlices, "_take_turn", lambda self: held.append(self))
+        timeline.skipped_seconds += SETTINGS.apply_slice_seconds
+        yield lambda: sum(len(queue) for each in held for queue in each._queues.values())
+    for slices in held:
+        asyncio.get_running_loop().call_soon(slices._take_turn)
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("route", ["member", "line", "http"])
+@with_shops
+async def test_query_whose_caller_has_gone_does_not_run(shops, route):
+    member = await start(shops)
+    reader = member if route == "member" else await shops.client()
+    if route == "http":
+        shops.monkeypatch.setattr(class_lines, "LARGE_BYTES", 0)
+    with without_turns(shops.monkeypatch) as waiting:
+        reads = asyncio.gather(*(reader.read(Reports.report, key) for key in range(3)))
+        await until(lambda: waiting() == 3)
+        reads.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await reads
+        if reader is not member:
+            await reader.aclose()
+        await until(lambda: not waiting())
+    await member.read(Reports.report, 0)
+    assert len(timeline.runs) == 1
+
+
+@with_shops
+async def test_query_that_gets_no_turn_times_out(shops):
+    member = await start(shops)
+    await member.read(Reports.sum)
+    with without_turns(shops.monkeypatch), pytest.raises(ReadFailedError, match="other queries"):
+        await member.read(Reports.report, 0, consistency="local", timeout=0.01)
+    await member.read(Reports.sum)
+    assert not timeline.runs
