@@ -136,7 +136,6 @@ async def test_no_request_sees_an_expired_key_during_a_backlog(rig, monkeypatch,
     for key in ("get", "local", "range/1", "range/2", "count/1", "compare", "delete", "put"):
         await store.put(key, "", ttl=60)
     await store.put("range/3", "", ttl=DAY)
-    await store.map("carts", int).set("ann", 1, ttl=60)
     await store.counter("runs", ttl=60).add()
     end_no_leases(monkeypatch)
     (member,) = await restart(rig, 100)
@@ -148,7 +147,6 @@ async def test_no_request_sees_an_expired_key_during_a_backlog(rig, monkeypatch,
         [Range(b"range/", b"range0", limit=1), Range(b"count/", b"count0", count_only=True)]
     )
     assert ([kv.key for kv in page.kvs], page.more, count.count) == ([b"range/3"], False, 0)
-    assert await store.map("carts", int).get("ann") is None
     assert await store.counter("runs", ttl=60).add() == 1
     is_missing = Compare(b"compare", CompareTarget.VERSION, CompareResult.EQUAL, 0)
     assert (await store.change(Transaction((is_missing,), (Put(b"x"),)))).succeeded

@@ -5,8 +5,8 @@ A timer's method is not among them: its body runs only while the master would ca
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterable
+from types import FunctionType
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import DeniedError
@@ -25,7 +25,11 @@ def denied_methods(state: object, held: frozenset[Permission]) -> dict[str, Perm
     if not isinstance(state, Machine):
         return {}
     denied = {}
-    for name, function in inspect.getmembers(type(state), inspect.isfunction):
+    kind = type(state)
+    for name in dir(kind):
+        function = None if name.startswith("_") else getattr(kind, name, None)
+        if type(function) is not FunctionType:  # isinstance would evaluate lazy proxies
+            continue
         if is_outbox_method(function) and Permission.ADMIN not in held:
             denied[name] = Permission.ADMIN
         elif hasattr(function, QUERY_MARK) and Permission.READ not in held:
