@@ -135,6 +135,7 @@ async def test_no_request_sees_an_expired_key_during_a_backlog(rig, monkeypatch,
     (store,) = await rig.cluster("a")
     for key in ("get", "local", "range/1", "range/2", "count/1", "compare", "delete", "put"):
         await store.put(key, "", ttl=60)
+    await store.put("unread", "", ttl=60)
     await store.put("range/3", "", ttl=DAY)
     await store.counter("runs", ttl=60).add()
     end_no_leases(monkeypatch)
