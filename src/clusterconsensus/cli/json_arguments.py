@@ -10,9 +10,9 @@ import json
 import re
 import sys
 from collections.abc import Sequence
-from decimal import Decimal
 
 from clusterconsensus.errors import SettingsError
+from clusterconsensus.util.floats import is_rounded
 from clusterconsensus.util.limited_input import read_stream
 
 MAX_INPUT_BYTES = 16 * 2**20
@@ -70,11 +70,7 @@ def _loads(text: str | bytes) -> object:
 def _exact_float(text: str) -> float:
     """Parse a number, unless that would round it, as it might an amount for a ``Decimal``."""
     value = float(text)
-    try:
-        is_exact = Decimal(repr(value)) == Decimal(text)
-    except ArithmeticError:  # the exponent is huge
-        is_exact = False
-    if not is_exact:
+    if is_rounded(text):
         raise ValueError(
             f"a float cannot hold {text:.80}: write {value!r}, or '\"{text:.80}\"' for a Decimal"
         )

@@ -12,19 +12,12 @@ from clusterconsensus.codec.part_types import UNDECLARED, annotated_parts, forms
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine.base import Machine, method_of
 from clusterconsensus.machine.methods.method import Method
+from clusterconsensus.util.floats import is_rounded
 
 _LONG_NUMBERS = re.compile(
     rb'"(?:[^"\\]++|\\.)*+"|(-?\d[\d.]{15,}+(?:[eE][-+]?\d++)?|-?[\d.]++[eE]-\d{3,})'
 )
 """Skips strings, and captures the numbers with more digits or a lower exponent than floats keep."""
-
-
-def is_rounded(number: str) -> bool:
-    """Return whether the float of a JSON number, printed again, is another number."""
-    try:
-        return Decimal(repr(float(number))) != Decimal(number)
-    except ArithmeticError:  # the exponent is huge
-        return True
 
 
 def check_numbers(machine: Machine, calls: list[Any], json: bytes) -> None:

@@ -127,8 +127,8 @@ class Place:
         if plain := [form for form in mappings if not has_fields(form.cls)]:
             keys = self._inner([form.keys for form in plain])
             values = self._inner([form.others for form in plain])
-            is_needed = shape is Shape.MAPPING and (keys or values or is_lazy)
-            return _Mapping(keys, values) if is_needed else None
+            may_change = shape is Shape.MAPPING and (keys or values or is_lazy)
+            return _Mapping(keys, values) if may_change else None
         types = _field_types(mappings)
         keeps_keys = shape is Shape.MAPPING and (
             self._is_in_model or any(map(_reads_other_keys, mappings))

@@ -124,6 +124,13 @@ def _parse_json(text: str, what: str) -> Any:
         raise InvalidChangeError(f"{what} is not JSON: {error}") from None
 
 
+def _json_of(request: object) -> bytes:
+    """Return the JSON texts in a submit or a read, separated by commas."""
+    if isinstance(request, pb.SubmitRequest):
+        return ",".join(request.changes).encode()
+    return request.question.encode() if isinstance(request, pb.ReadRequest) else b""
+
+
 def _has_too_many(data: bytes) -> bool:
     """Detect more than ``MAX_CHANGES`` without the cost of parsing. The tag byte of a change never
     occurs in JSON, and at most three times in the change's length.
@@ -304,6 +311,7 @@ class ClientService:
             digest = metadata.get(UNLESS_HEADER.lower())
             if digest and self._open_calls <= MAX_HELD_READS:
                 caller = Caller(caller.name, caller.permissions, known_digest=str(digest))
+            caller = msgspec.structs.replace(caller, json=_json_of(request))
             body = await responder.respond(call, caller)
             is_read = method.call is calls.Read or body.is_read_only
             text = await self.unread.gather(body.content, context.peer(), is_read)
