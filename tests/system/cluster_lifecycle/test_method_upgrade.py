@@ -37,9 +37,7 @@ def Order(cents):
 class Unused"""
 
 
-def test_iterable_and_subclass_keep_their_results_until_all_are_upgraded(
-    tmp_path, tmp_path_factory
-):
+def test_iterable_and_subclass_keep_their_results_during_an_upgrade(tmp_path, tmp_path_factory):
     async def check(group, expected):
         for name, member in group.running.items():
             assert (await ask(group, name, "dump"))[0] == expected
