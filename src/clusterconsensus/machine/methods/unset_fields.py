@@ -7,6 +7,7 @@ share one, and it is dropped if it is too large. A client sends them as a fourth
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -15,6 +16,15 @@ from clusterconsensus.codec.unset import Unset
 
 UNSET_KEY = "(unset)"
 """The name of that argument. Its paths begin with the index or the name of another argument."""
+
+
+class _PackedCall(msgspec.Struct, array_like=True):
+    """A client's call with unset fields. Its parts are skipped instead of decoded."""
+
+    name: msgspec.Raw
+    args: msgspec.Raw
+    named: msgspec.Raw
+    unset: msgspec.Raw
 
 
 def with_unset(named: Mapping[str, Any], unset: Unset) -> dict[str, Any]:
@@ -36,6 +46,13 @@ def split_unset(named: Any) -> tuple[Any, Unset]:
     if type(named) is not dict or UNSET_KEY not in named:
         return named, []
     return without_unset(named), msgspec.convert(named[UNSET_KEY], Unset)
+
+
+def size_without_unset(packed: bytes) -> int:
+    """Return the size of a client's call without its unset fields, which a member can compress."""
+    with suppress(msgspec.DecodeError):
+        return len(packed) - len(msgspec.msgpack.decode(packed, type=_PackedCall).unset)
+    return len(packed)
 
 
 def by_step(args: Sequence[object], named: Mapping[str, object]) -> dict[int | str, object]:
