@@ -211,7 +211,7 @@ def test_fingerprint_follows_the_body_and_the_attribute_but_not_the_calls():
 
 
 @pytest.mark.slow
-def test_simulator_records_only_the_results_of_its_workload():
+def test_simulator_without_a_handler_says_so_and_records_only_the_results_of_its_workload():
     receipts = set()
 
     class Observed(Machine):
@@ -230,5 +230,6 @@ def test_simulator_records_only_the_results_of_its_workload():
         return ["mailed", ["x", "text", "guessed"], {}]
 
     plan = msgspec.structs.replace(draw(1), seconds=3.0)
-    assert run(plan, workload=OwnWorkload(Observed, any_call)).violation is None
+    with pytest.warns(UserWarning, match="the outbox Observed.unsent is not tested"):
+        assert run(plan, workload=OwnWorkload(Observed, any_call)).violation is None
     assert receipts == {("x", "guessed")}

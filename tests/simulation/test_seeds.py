@@ -233,14 +233,14 @@ def test_voting_before_recovery_completes_is_caught(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.slow
 def test_a_change_that_is_applied_twice_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = Applier._apply_one
+    real = Applier.apply_change
 
     def twice(self: Applier, data: bytes, context: Context) -> bytes:
         if context.sequence == 20:
             real(self, data, context)
         return real(self, data, context)
 
-    monkeypatch.setattr(Applier, "_apply_one", twice)
+    monkeypatch.setattr(Applier, "apply_change", twice)
     violation = run(draw(1, members=3, seconds=10.0, faults=())).violation
     assert violation is not None
     assert violation.rule in ("I-15", "I-10")

@@ -1,4 +1,4 @@
-"""Prepares the calls of a workload as a member would, whose ``Machine`` the simulator wraps."""
+"""Prepares the calls of a workload as a member would."""
 
 from __future__ import annotations
 

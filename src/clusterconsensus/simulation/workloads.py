@@ -6,13 +6,11 @@ members are compared with a fresh instance that applies the committed changes in
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Protocol
 
-from clusterconsensus.codec import MsgpackCodec
-from clusterconsensus.machine import Machine
+from clusterconsensus.runtime.duties.outbox_handler import OutboxHandler
 from clusterconsensus.simulation import codec_workload as shapes
 from clusterconsensus.simulation.checkers.models import (
     BankModel,
@@ -25,7 +23,7 @@ from clusterconsensus.simulation.checkers.models import (
     QueueModel,
     QueueState,
 )
-from clusterconsensus.simulation.machine_calls import as_submitted, with_omitted_fields
+from clusterconsensus.simulation.machine_calls import as_submitted
 from clusterconsensus.state import Codec, State
 
 
@@ -141,6 +139,8 @@ class OwnWorkload:
         draw: Called with a ``random.Random``; returns the next change.
         codec: The codec for changes and results; MessagePack by default.
         version: The declared version of the state to run; by default its newest.
+        outbox_handlers: Supply the results for the outboxes of a replicated class. Their functions
+            run in the simulated master's event loop, and must not use the real world.
     """
 
     name = "own"
@@ -152,13 +152,13 @@ class OwnWorkload:
         draw: Callable[[Random], Any],
         codec: Codec | None = None,
         version: int | None = None,
+        outbox_handlers: Sequence[OutboxHandler] = (),
     ) -> None:
+        self.outbox_handlers = outbox_handlers
         self.codec = codec
         self.version = version
         self._make_state = make_state
         self._draw = draw
-        self._default_codec = MsgpackCodec()
-        self._default_codec.be_quiet()
         self._example: State | None = None
 
     def make_state(self) -> State:
@@ -166,13 +166,7 @@ class OwnWorkload:
         return self._example
 
     def next(self, chance: Random) -> Any:
-        change = as_submitted(self._example, self._draw(chance))
-        if isinstance(self._example, Machine):
-            codec = self.codec or self._default_codec
-            with suppress(Exception):  # submit reports a change that cannot be encoded
-                data = with_omitted_fields(self._example, codec, codec.encode_change(change))
-                return codec.decode_change(data)
-        return change
+        return as_submitted(self._example, self._draw(chance))
 
     def is_read(self, call: Any) -> bool:
         return False

@@ -6,10 +6,11 @@ It wraps ``simulation.check_state`` and ``simulation.run`` as checks.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from inspect import getattr_static
 from typing import Any, ClassVar
 
+from clusterconsensus.runtime.duties.outbox_handler import OutboxHandler
 from clusterconsensus.simulation import OwnWorkload, check_state, draw, run
 from clusterconsensus.simulation.state_checks import load_state, load_workload
 from clusterconsensus.state import State
@@ -30,6 +31,7 @@ class StateSuite(Suite):
         changes: The number of changes in the standalone check.
         seeds: The number of simulated clusters, each with different faults.
         version: The declared version of the state to check; by default its newest.
+        outbox_handlers: Supply the results for the outboxes of a replicated class.
     """
 
     state: ClassVar[str | Callable[[], State]]
@@ -37,6 +39,7 @@ class StateSuite(Suite):
     changes: ClassVar[int] = 500
     seeds: ClassVar[int] = 10
     version: ClassVar[int | None] = None
+    outbox_handlers: ClassVar[Sequence[OutboxHandler]] = ()
 
     def test_it_is_a_state_machine(self) -> None:
         """The state machine must be deterministic across members and restarts: it must not depend
@@ -54,7 +57,9 @@ class StateSuite(Suite):
         state, change = self._parts()
         loaded, function = load_state(state, self.version), load_workload(change)
         for seed in range(self.seeds):
-            workload = OwnWorkload(loaded.factory, function, loaded.codec, loaded.version)
+            workload = OwnWorkload(
+                loaded.factory, function, loaded.codec, loaded.version, self.outbox_handlers
+            )
             result = run(draw(seed), workload=workload)
             require(result.violation is None, f"seed {seed}: {result.violation}")
 

@@ -92,6 +92,12 @@ def add_to(commands: Commands) -> None:
         help="with --state: the declared version to run (default: the newest)",
     )
     what.add_argument(
+        "--outbox-handlers",
+        type=values.text,
+        metavar="NAME",
+        help="with --state: a list of OutboxHandler that supply results, as package.module:name",
+    )
+    what.add_argument(
         "--actions",
         type=_numbers,
         metavar="N,N",

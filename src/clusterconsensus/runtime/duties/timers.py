@@ -144,7 +144,7 @@ class _Caller:
         """Call the timer if it is due. Return what that has achieved, or None without a call."""
         version = max(1, self._driver.parts.applier.version)
         may_call = self._member.is_master and version >= self._timer.since_version
-        if not may_call:
+        if not (may_call and self._driver.parts.environment.internals.runs_timers()):
             self._stalled_calls = 0
             self._forget_failures()
             return None

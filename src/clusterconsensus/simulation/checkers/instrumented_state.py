@@ -4,6 +4,9 @@ Each member's state and codec are wrapped in an ``InstrumentedState``. It prefix
 change with the number of the client's operation, so that changes of any workload can be identified.
 It also prefixes each snapshot with the number of changes that it contains, so that any copy can be
 compared with a reference state that applied the same changes (I-14).
+
+A replicated class is not wrapped. There, the ``InstrumentedState`` is only the codec, and receives
+its reports from ``observed_machine``.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from itertools import count
 from typing import Any, BinaryIO, Protocol
 
 from clusterconsensus.codec import result_encoder
+from clusterconsensus.machine import Machine
 from clusterconsensus.simulation.disk_states import content_of
 from clusterconsensus.state import (
     Codec,
@@ -114,43 +118,61 @@ class InstrumentedState:
     def encode_change(self, change: Any) -> bytes:
         data = self.codec.encode_change(change)
         operation, indexes = _operation.get((0, count()))
-        head = operation.to_bytes(4, "big") + next(indexes).to_bytes(2, "big")
-        return head + data
+        # A member encodes a call again when it adds the defaults, so a class's calls have no index.
+        index = 0 if isinstance(self.state, Machine) else next(indexes)
+        return operation.to_bytes(4, "big") + index.to_bytes(2, "big") + data
 
     def decode_change(self, data: bytes) -> Any:
         self._data = data
         return self.codec.decode_change(data[HEAD_BYTES:])
 
     def encode_result(self, result: Any) -> bytes:
-        return self._report_result(self.codec.encode_result(result))
+        return self._reported(self.codec.encode_result(result))
 
     def encode_canonical_result(self, result: Any) -> bytes:
-        return self._report_result(self._encode_canonical(result))
+        return self._reported(self._encode_canonical(result))
 
-    def _report_result(self, data: bytes) -> bytes:
+    def _reported(self, data: bytes) -> bytes:
         ordinal = self._place
         self._place = -1
         if ordinal >= 0:
-            self._checker.on_result(self._member, ordinal, data)
+            self.report_result(ordinal, data)
         return data
 
     def decode_result(self, data: bytes) -> Any:
         return self.codec.decode_result(data)
 
-    # -- State
+    # -- reports
 
-    def apply(self, change: Any, context: Context) -> Any:
+    def begin_change(self, data: bytes, context: Context) -> int:
+        """Report a change that is about to be applied, and return its index among all changes."""
         if self.apply_seconds:
             self._spend(self.apply_seconds)
         ordinal = self.applied
-        self._checker.on_apply(self._member, ordinal, self._data, context)
+        self._checker.on_apply(self._member, ordinal, data, context)
         self.applied = ordinal + 1
+        return ordinal
+
+    def report_result(self, ordinal: int, result: bytes) -> None:
+        """Report the encoded result of a change."""
+        self._checker.on_result(self._member, ordinal, result)
+
+    def report_install(self, applied: int) -> None:
+        """Report that the state was replaced by one that contains ``applied`` changes."""
+        self.applied = applied
+        self._place = -1
+        self._checker.on_content(self._member, applied, content_of(self.state))
+
+    # -- State
+
+    def apply(self, change: Any, context: Context) -> Any:
+        ordinal = self.begin_change(self._data, context)
         self._place = -1
         try:
             result = self.state.apply(change, context)
         except Exception as error:
             name = type(error).__name__.encode("utf-8", "backslashreplace")
-            self._checker.on_result(self._member, ordinal, RAISES + name)
+            self.report_result(ordinal, RAISES + name)
             raise
         self._place = ordinal
         return result
@@ -177,6 +199,4 @@ class InstrumentedState:
     def install(self, snapshot: BinaryIO) -> None:
         applied = int.from_bytes(snapshot.read(APPLIED_BYTES), "big")
         self.state.install(snapshot)
-        self.applied = applied
-        self._place = -1
-        self._checker.on_content(self._member, applied, content_of(self.state))
+        self.report_install(applied)

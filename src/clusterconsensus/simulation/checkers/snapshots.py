@@ -1,8 +1,7 @@
 """The snapshot files of a simulated machine, parsed from the raw disk.
 
 The checker does not trust a member's claims about its snapshots. A file counts only if it is valid,
-and once its contents and name would survive a power failure. ``InstrumentedState`` prefixes each
-snapshot with the number of changes that it contains.
+and once its contents and name would survive a power failure.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from clusterconsensus.errors import DamagedError
-from clusterconsensus.simulation.checkers.instrumented_state import APPLIED_BYTES, digest
+from clusterconsensus.simulation.checkers.instrumented_state import digest
 from clusterconsensus.simulation.checkers.replay import Memory
 from clusterconsensus.simulation.world.content import Content
 from clusterconsensus.simulation.world.disk import Disk
@@ -18,13 +17,10 @@ from clusterconsensus.storage.snapshot_format import SnapshotFile, SnapshotHead,
 
 
 class ValidSnapshot(NamedTuple):
-    """A valid snapshot file: its header, the applier's metadata, the number of changes that it
-    claims to contain, and the encoded state.
-    """
+    """A valid snapshot file: its header, the applier's metadata, and the encoded state."""
 
     head: SnapshotHead
     memory: Memory
-    applied: int
     state: bytes
 
     @property
@@ -56,8 +52,7 @@ def read_snapshot(path: str, content: Content) -> ValidSnapshot | None:
     head, state = file.head, b"".join(chunks[SnapshotRecordKind.STATE])
     sessions = digest(b"".join(chunks[SnapshotRecordKind.SESSION]))
     held = Memory(head.position.seq, head.checksum, head.time, sessions)
-    applied = int.from_bytes(state[:APPLIED_BYTES], "big")
-    return ValidSnapshot(head, held, applied, state[APPLIED_BYTES:])
+    return ValidSnapshot(head, held, state)
 
 
 class SnapshotsOnDisk:

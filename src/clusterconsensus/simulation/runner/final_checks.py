@@ -130,6 +130,8 @@ class FinalChecks:
             if machine.participant is not None:
                 cluster.ghost.on_memory(machine.id, memory_of(machine.participant))
         assert cluster.ghost.replay is not None
+        if cluster.ghost.replay.runs_class:  # ``on_content`` has installed each snapshot
+            return
         for applied, (machine_id, content, state) in by_applied.items():
             if cluster.ghost.replay.once_installed(whole(state.snapshot())) != content:
                 raise BrokenError(

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import shlex
+import warnings
 
 import msgspec
 
+from clusterconsensus.machine.loading import load_list
+from clusterconsensus.runtime.duties.outbox_handler import OutboxHandler
 from clusterconsensus.simulation.faults.plan import Plan, draw
+from clusterconsensus.simulation.outboxes import UNTESTED
 from clusterconsensus.simulation.report.recording import Recorder
 from clusterconsensus.simulation.runner import seeds
 from clusterconsensus.simulation.runner.patching import Hunk, applied
 from clusterconsensus.simulation.runner.seeds import Result, Violation
-from clusterconsensus.simulation.workloads import OwnWorkload, Workload
+from clusterconsensus.simulation.workloads import OwnWorkload
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,6 +29,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         state: ``package.module:Factory`` of a user's own state, or "".
         changes: ``package.module:function`` that generates changes for that state, or "".
         version: The declared version of that state to run; its newest if None.
+        outbox_handlers: ``package.module:list`` of the handlers for its outboxes, or "".
         actions: The numbers of the plan's actions to keep; all if None.
         until: The virtual time in seconds at which to end fault injection early, or None.
         mutant: The name of a deliberate bug to run with, or "".
@@ -38,6 +43,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     state: str = ""
     changes: str = ""
     version: int | None = None
+    outbox_handlers: str = ""
     actions: tuple[int, ...] | None = None
     until: float | None = None
     mutant: str = ""
@@ -75,7 +81,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
             workload="own" if self.state else self.workload,
         )
 
-    def make_workload(self) -> Workload | None:
+    def make_workload(self) -> OwnWorkload | None:
         """Load the user's workload, or return None if the plan's built-in one applies.
 
         Raises:
@@ -86,8 +92,9 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         from clusterconsensus.simulation.state_checks import load_state, load_workload
 
         loaded = load_state(self.state, self.version)
+        handlers = load_list(self.outbox_handlers, OutboxHandler) if self.outbox_handlers else []
         return OwnWorkload(
-            loaded.factory, load_workload(self.changes), loaded.codec, loaded.version
+            loaded.factory, load_workload(self.changes), loaded.codec, loaded.version, handlers
         )
 
     def command(self, seed: int, plan: Plan | None = None) -> str:
@@ -111,6 +118,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
             ("--faults", None if self.faults is None else ",".join(self.faults) or "none"),
             ("--state", self.state or None),
             ("--state-version", self.version),
+            ("--outbox-handlers", self.outbox_handlers or None),
             ("--workload", self.changes or self.workload),
             ("--actions", None if actions is None else ",".join(map(str, actions)) or "none"),
             ("--until", until),
@@ -163,7 +171,8 @@ def run_seed(
     """
     chosen = options.plan(seed) if plan is None else plan
     workload = options.make_workload()
-    with applied(options.hunks):
+    with applied(options.hunks), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", UNTESTED, UserWarning)  # the command prints that once
         try:
             return seeds.run(chosen, workload=workload, recorder=recorder)
         except (KeyboardInterrupt, GeneratorExit):

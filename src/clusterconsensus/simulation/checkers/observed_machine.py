@@ -1,0 +1,43 @@
+"""Lets a checker observe a replicated class, which a simulated member runs without a wrapper.
+
+Only the codec is replaced, so that each change carries the number of its operation. The member's
+applier reports the changes and the installed snapshots.
+"""
+
+from collections.abc import Callable
+
+from clusterconsensus.calls import outcomes
+from clusterconsensus.runtime.applier import Applier
+from clusterconsensus.runtime.replicated_data import Installed
+from clusterconsensus.simulation.checkers.instrumented_state import RAISES, InstrumentedState
+from clusterconsensus.state import Context
+
+
+def observe(
+    applier: Applier, witness: InstrumentedState, count_up_to: Callable[[int], int]
+) -> None:
+    """Report what an applier does to its ``Machine``, and limit it to the witness's version.
+
+    Arguments:
+        witness: The applier's codec, which holds that ``Machine``.
+        count_up_to: Returns the number of changes that take effect up to a sequence.
+    """
+    apply_change = applier.apply_change
+    end_install = applier.end_install
+
+    def observed_change(data: bytes, context: Context) -> bytes:
+        ordinal = witness.begin_change(data, context)
+        outcome = apply_change(data, context)
+        if outcome.startswith(outcomes.RESULT):
+            witness.report_result(ordinal, outcome.removeprefix(outcomes.RESULT))
+        else:
+            witness.report_result(ordinal, RAISES + outcomes.error_of(outcome).kind.encode())
+        return outcome
+
+    def observed_install(installed: Installed) -> None:
+        end_install(installed)
+        witness.report_install(count_up_to(installed.seq))
+
+    applier.versions = range(witness.__oldest_state_version__, witness.__state_version__ + 1)
+    applier.apply_change = observed_change  # type: ignore[method-assign]
+    applier.end_install = observed_install  # type: ignore[method-assign]
