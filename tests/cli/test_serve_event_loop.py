@@ -22,7 +22,7 @@ uvloop = pytest.importorskip("uvloop")
 
 
 @pytest.mark.parametrize(
-    ("version", "is_used"), [(None, False), ("0.9.1", False), ("0.23.0", True), ("1.0rc1", True)]
+    ("version", "is_used"), [(None, False), ("0.9.1", False), ("0.24.0", True), ("1.0rc1", True)]
 )
 def test_missing_or_old_uvloop_is_ignored(monkeypatch, version, is_used):
     monkeypatch.delenv("CLUSTERCONSENSUS_COMPILED", raising=False)

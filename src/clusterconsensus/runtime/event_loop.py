@@ -10,7 +10,7 @@ import re
 from clusterconsensus.errors import SettingsError
 from clusterconsensus.storage import disk_thread
 
-MIN_UVLOOP = (0, 23)
+MIN_UVLOOP = (0, 24)
 """The lower bound of the extra ``fast``. Another package may have installed an older uvloop."""
 
 
