@@ -3,15 +3,23 @@
 import asyncio
 import contextlib
 import copy
+import math
 import pickle
 import sys
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import date
 from decimal import Decimal
+from fractions import Fraction
 from http import HTTPStatus
+from pathlib import PurePath
 from types import SimpleNamespace
+from typing import ClassVar
 
 import attrs
 import msgspec
+import pydantic
 import pytest
 
 from clusterconsensus import (
@@ -22,6 +30,7 @@ from clusterconsensus import (
     Participant,
     QueryError,
     Refusal,
+    SettingsError,
     calls,
     query,
     sync,
@@ -29,6 +38,7 @@ from clusterconsensus import (
 from clusterconsensus.calls import outcomes, refusals
 from clusterconsensus.client import Client
 from clusterconsensus.feature_levels import REFUSAL_LEVEL
+from clusterconsensus.participant.validation import check_replicable
 from clusterconsensus.transport.http import HttpTransport
 from tests.harness.ports import Ports
 from tests.participant.helpers import STEADY, Book, cluster, error_of, run
@@ -272,16 +282,123 @@ def test_plain_or_annotated_field_arrives_exactly(annotation, left, caplog):
     assert caplog.messages == []
 
 
+@dataclass(eq=False)
+class Offer:
+    item: str
+
+
+@dataclass(eq=False)
+class SecretOffer(Offer):
+    cost: int
+
+
+class Model(pydantic.BaseModel):
+    day: date
+
+
+type Offers[T] = frozendict[str, T]
+
+
 @pytest.mark.parametrize(
-    "left", [object(), (1,), {1: 2}, Decimal(1), "x" * 2000, [0] * 5000, "\udc80"], ids=type
+    ("annotation", "left"),
+    [
+        ("Undefined", date(2027, 2, 1)),
+        (object, Decimal("1.50")),
+        (float, math.nan),
+        (Offer | None, Offer("pear")),
+        (Offers[Offer], frozendict(a=Offer("pear"))),
+        (Iterable[Offer], [Offer("pear")]),
+        (deque[PurePath], deque([PurePath("a")])),
+        (dict[tuple[int, int], Model], {(1, 2): Model(day=date(2027, 2, 1))}),
+    ],
 )
-def test_field_that_cannot_arrive_is_reported_once_if_its_default_stands_in(left, caplog):
-    sent = short_of(object, left)
-    sent.other = left
-    for error in (arrived(sent), arrived(sent)):
-        assert (error.item, hasattr(error, "other")) == ("pear", False)
-    [warning] = caplog.messages
-    assert warning.startswith("Short.left did not reach the caller")
+def test_scalar_or_annotated_record_arrives_exactly(annotation, left):
+    assert repr(arrived(short_of(annotation, left)).left) == repr(left)
+
+
+def test_abstract_collection_arrives_as_its_plain_container():
+    left = arrived(short_of(Mapping[str, Sequence[int]], frozendict(a=(1,)))).left
+    assert repr(left) == "{'a': [1]}"
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("annotation", "left", "reason"),
+    [
+        *(
+            (object, each, "unchanged")
+            for each in (object(), (1,), {1: (2,)}, "\udc80", Offer("x"))
+        ),
+        (Offer, SecretOffer("pear", 1), "unchanged"),
+        (deque[int], deque([1], maxlen=2), "unchanged"),
+        (str, "x" * 2000, "2,000 bytes"),
+        (list[int], [0] * 5000, "2,000 bytes"),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_field_that_cannot_arrive_raises_instead_of_its_default(annotation, left, reason):
+    sent = short_of(annotation, left)
+    error = arrived(sent)
+    assert "cost" not in refusals.classes_of(sent)
+    for each in (error, copy.deepcopy(error)):
+        assert each.item == "pear"
+        with pytest.raises(AttributeError, match=f"Short.left did not reach .*{reason}"):
+            each.left  # noqa: B018
+    assert not hasattr(arrived(error), "left")
+    error.left = 1
+    assert error.left == 1
+
+
+def test_record_that_only_the_constructor_annotates_is_not_sent():
+    class Hidden(Refusal):
+        def __init__(self, offer: Offer):
+            self.offer = offer
+
+    assert "pear" not in refusals.classes_of(Hidden(Offer("pear")))
+
+
+def test_undefined_annotation_does_not_lose_another_attribute():
+    class Partly(Refusal):
+        price: Undefined  # noqa: F821
+        offer: Offer
+
+    sent = Partly()
+    sent.offer = Offer("pear")
+    assert arrived(sent).offer.item == "pear"
+
+
+def test_long_message_that_was_read_as_detail_stays_readable():
+    sent = SoldOut("x" * 3000)
+    assert sent.detail.startswith(arrived(sent).detail)
+
+
+def test_field_that_the_previous_release_left_out_raises():
+    names = f'{__name__}:SoldOut\n{{"a":null,"b":[false,1]}}'
+    error = calls.error(calls.Failure(code="apply", detail="no", kind="SoldOut", refusal=names))
+    assert error.b == 1
+    with pytest.raises(AttributeError, match="plain or annotated"):
+        error.a  # noqa: B018
+
+
+def test_previous_release_finds_the_fields_that_it_knows_under_their_names():
+    sent = short_of(set[int], {1})
+    sent.day = date(2027, 2, 1)
+    fields = msgspec.json.decode(refusals.classes_of(sent).rpartition("\n")[2])
+    known = {name: each for name, each in fields.items() if name.isidentifier()}
+    assert known == {"left": [True, [1]], "item": [False, "pear"], "day": None}
+
+
+def test_member_refuses_a_refusal_that_declares_an_unknown_type():
+    class Jammed(Refusal):
+        retries: ClassVar[Fraction]
+        shares: list[Fraction]
+
+    class Door(Machine):
+        def enter(self) -> None:
+            raise Jammed
+
+    with pytest.raises(SettingsError, match=r"Jammed\.shares .* remove its annotation"):
+        check_replicable(Door())
 
 
 def test_field_that_contains_itself_is_left_out():

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
 
+from clusterconsensus.calls import refusals
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.sync.log_relay import RELAY
 from clusterconsensus.sync.threads import Latch
@@ -132,6 +133,10 @@ class Call(Generic[ResultT]):
         self.done.wait()
         if RELAY.newest is not None:
             RELAY.catch_up(has_failed=self.error is not None)
+        if refusals.has_deferred:
+            if self.error is None:
+                self._result = refusals.finished_in_caller(self._result)
+            self.error = refusals.finished_in_caller(self.error)
         if self.error is None:
             return self._result
         try:

@@ -11,9 +11,11 @@ import inspect
 import sys
 from annotationlib import Format, call_annotate_function, get_annotations
 from collections.abc import Callable, Container, Mapping
-from functools import cached_property
+from functools import cached_property, lru_cache
 from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any, get_type_hints
+
+from clusterconsensus.util.lazy_imports import loaded_names
 
 _METHODS = (FunctionType, classmethod, staticmethod, property, cached_property)
 
@@ -57,7 +59,7 @@ def class_hints(kind: type, *, include_extras: bool = False) -> dict[str, Any]:
     Raises:
         NameError: an annotation uses an undefined name.
     """
-    hints = {}
+    hints: dict[str, Any] = {}
     for base in reversed(kind.__mro__):
         if annotations := _own_annotations(base, Format.VALUE):
             body = {"__annotations__": annotations, "__type_params__": base.__type_params__}
@@ -66,6 +68,45 @@ def class_hints(kind: type, *, include_extras: bool = False) -> dict[str, Any]:
             names = _without_hiding_methods(vars(base), module)
             hints |= get_type_hints(type(base.__name__, (), body), names, module, include_extras)
     return hints
+
+
+def attribute_names(kind: type) -> list[str]:
+    """Return the names that the bodies of a class and its bases annotate. Runs no lazy import."""
+    return list({name: None for base in kind.__mro__ for name in _loaded_annotations(base)})
+
+
+@lru_cache(maxsize=1024)
+def attribute_hint(kind: type, name: str, *, may_import: bool) -> Any:
+    """Return the type of one attribute of a class. Other annotations may be invalid.
+
+    Arguments:
+        may_import: Whether to run a lazy import. If not, a pending one counts as undefined.
+
+    Raises:
+        KeyError: no class body annotates the attribute.
+        NameError: the annotation uses an undefined name.
+    """
+    for base in kind.__mro__:
+        if name in (annotations := _loaded_annotations(base)):
+            if may_import:
+                annotations = _own_annotations(base, Format.FORWARDREF)
+            module = getattr(sys.modules.get(base.__module__), "__dict__", {})
+            holder = SimpleNamespace(__annotations__={name: annotations[name]})
+            names = module if may_import else loaded_names(module)
+            return get_type_hints(holder, names, {**vars(base), **names})[name]
+    raise KeyError(name)
+
+
+def _loaded_annotations(kind: type) -> dict[str, Any]:
+    """Return the annotations of one class body, with a ``ForwardRef`` for what is not loaded."""
+    annotate = getattr(kind, "__annotate__", None)
+    if type(annotate) is not FunctionType:
+        return get_annotations(kind, format=Format.FORWARDREF)
+    names = loaded_names(annotate.__globals__)
+    copy: Any = FunctionType(
+        annotate.__code__, names, None, annotate.__defaults__, annotate.__closure__
+    )
+    return call_annotate_function(copy, Format.FORWARDREF)
 
 
 def _own_annotations(owner: Any, format: Format) -> dict[str, Any]:

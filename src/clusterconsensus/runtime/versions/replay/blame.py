@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection
 
 from clusterconsensus.runtime.applier import Applier
-from clusterconsensus.runtime.versions.replay.fingerprint import names_in
+from clusterconsensus.runtime.versions.replay.walk import names_in
 from clusterconsensus.state import DiskState
 
 MAX_SUSPECTS = 8

@@ -13,10 +13,13 @@ from functools import partial
 from types import FunctionType, MethodType
 from typing import Any
 
-from clusterconsensus.runtime.versions.replay.fingerprint import (
+from clusterconsensus.runtime.versions.replay.constants import content_of
+from clusterconsensus.runtime.versions.replay.walk import (
     is_application_code,
     is_data,
+    is_scalar,
     is_third_party,
+    package_of,
     parts_of,
     reachable,
 )
@@ -32,7 +35,7 @@ class FactoryFilter:
     """
 
     def __init__(self, roots: list[Any], owner: type, factories: list[object]) -> None:
-        self._package = owner.__module__.partition(".")[0]
+        self._package = package_of(owner)
         self._factories = {id(each): each for each in factories}
         used = reachable(roots, owner, self._parts_without_factories)
         self._used_otherwise = {id(each): each for each in used}
@@ -62,4 +65,6 @@ class FactoryFilter:
     def _mask(self, value: Any) -> Any:
         """Return the value of a variable, or None if it counts and may differ between hosts."""
         is_kept = value is UTC or not is_data(value) or is_third_party(value, self._package)
+        if is_kept and not is_scalar(value) and content_of(value, self._package):
+            return ...  # such as a path; unlike None, this adds nothing to the number
         return value if is_kept else None
