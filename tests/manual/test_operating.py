@@ -94,7 +94,7 @@ def test_backup_of_a_store_has_deleted_data_until_a_compaction(ports):
     assert files_with("lovelace") == {"a", "early.snap"}
 
 
-def test_submit_alone_allows_queries_and_outbox_methods_but_no_private_method(ports):
+def test_submit_alone_allows_no_query_outbox_method_or_private_method(ports):
     def tls(name):
         files = {"certificate": f"certs/{name}.pem", "key": f"certs/{name}.key"}
         return Tls(**files, authority="certs/authority.pem")
@@ -111,13 +111,15 @@ def test_submit_alone_allows_queries_and_outbox_methods_but_no_private_method(po
         client.call(Shop.bill, "ada", 900)
         with pytest.raises(ConsensusError, match="permission"):
             client.read(Shop.debt, "ada")
-        assert client.submit(["debt", ["ada"], {}]) == 900
+        with pytest.raises(ConsensusError, match="permission 'read'"):
+            client.submit(["debt", ["ada"], {}])
         with pytest.raises(ConsensusError, match="no method '_remove'"):
             client.submit(["_remove", ["ada"], {}])
-        client.call(Shop.charged, "ada", 900, True)
+        with pytest.raises(ConsensusError, match="permission 'admin'"):
+            client.call(Shop.charged, "ada", 900, True)
         assert shop.read(lambda state: (dict(state.unpaid), dict(state.paid))) == (
+            {"ada": 900},
             {},
-            {"ada": True},
         )
 
 
