@@ -10,6 +10,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pydantic
 import pytest
+import typing_extensions
 
 from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, result_encoder
 from clusterconsensus.codec.annotations import alternatives, field_types, marks_of
@@ -114,6 +115,10 @@ def test_field_types_have_the_arguments_of_a_class_and_of_its_base():
 
 
 def test_types_keep_the_order_that_checksums_of_earlier_releases_have():
+    class Backported(typing_extensions.TypedDict):
+        pair: Pair
+
+    assert types_in(Backported) == [Backported]
     assert types_in(dict[str, Pair], list[Tin]) == [dict, list, str, Pair, Tin, int, int, int]
 
 

@@ -1,6 +1,6 @@
 """Reads annotations: unwraps their unions, aliases and qualifiers, and lists the types in them."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from types import NoneType
@@ -16,12 +16,9 @@ from typing import (
     get_args,
     get_origin,
     get_type_hints,
-    is_typeddict,
 )
 
-from msgspec import Struct
-
-from clusterconsensus.codec.records import field_names, is_model, is_named_tuple
+from clusterconsensus.codec.records import field_names, is_model, is_named_tuple, is_typed_dict
 
 _QUALIFIERS = (Final, Required, NotRequired, ReadOnly)
 
@@ -107,7 +104,7 @@ def substituted(annotation: Any, scope: Mapping[Any, Any]) -> Any:
 def has_fields(cls: object) -> bool:
     """Return whether a class is a record, a ``TypedDict`` or a named tuple."""
     return isinstance(cls, type) and (
-        is_model(cls) or field_names(cls) is not None or is_typeddict(cls) or is_named_tuple(cls)
+        is_model(cls) or field_names(cls) is not None or is_typed_dict(cls) or is_named_tuple(cls)
     )
 
 
@@ -142,7 +139,10 @@ def field_types(annotation: Any) -> dict[str, Any]:
 
 
 def annotations_in(
-    *annotations: Any, with_bounds: bool = False, with_fields: bool = True
+    *annotations: Any,
+    with_bounds: bool = False,
+    with_fields: bool = True,
+    is_opaque: Callable[[type], bool] | None = None,
 ) -> list[Any]:
     """Return annotations and everything in them, breadth first. Checksums depend on the order.
 
@@ -152,6 +152,7 @@ def annotations_in(
     Arguments:
         with_bounds: Whether to include the bounds of type variables.
         with_fields: Whether to include the annotations of the fields of records.
+        is_opaque: Selects the classes whose fields are left out nevertheless.
     """
     found = list(annotations)
     expanded: dict[int, Any] = {}  # by identity, because a mark may be unhashable
@@ -159,7 +160,7 @@ def annotations_in(
         cls = class_of(annotation)
         if id(cls) not in expanded:
             expanded[id(cls)] = cls
-            if with_fields and has_fields(cls):
+            if with_fields and has_fields(cls) and not (is_opaque and is_opaque(cls)):
                 found += _readable_types(cls)
             found += _targets(cls)
             if with_bounds and isinstance(cls, TypeVar):
@@ -170,11 +171,8 @@ def annotations_in(
 
 
 def _readable_types(cls: Any) -> list[Any]:
-    """Return the annotations of a class's fields.
-
-    If one is unreadable, all count as ``Any``, and a Struct counts as having no fields.
-    """
+    """Return the annotations of a class's fields. If one is unreadable, all count as ``Any``."""
     try:
         return list(_declared_types(cls).values())
     except Exception:  # annotations are arbitrary expressions
-        return [] if issubclass(cls, Struct) else [Any for _ in field_names(cls) or ()]
+        return [Any for _ in field_names(cls) or ()]

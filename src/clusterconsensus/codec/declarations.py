@@ -1,7 +1,7 @@
 """Refuses an annotation whose values could not be decoded, before any such value is stored."""
 
 from contextlib import suppress
-from typing import Any, Literal, Never, NoExtraItems, ReadOnly, get_args, is_typeddict
+from typing import Any, Literal, Never, NoExtraItems, ReadOnly, get_args
 from weakref import WeakSet
 
 from clusterconsensus.codec.annotations import (
@@ -22,7 +22,7 @@ from clusterconsensus.codec.kinds import (
     kind_of,
 )
 from clusterconsensus.codec.models import decoder
-from clusterconsensus.codec.records import is_model
+from clusterconsensus.codec.records import is_model, is_typed_dict
 
 _checked: WeakSet[type] = WeakSet()
 """The record types that have passed, because many attributes and parameters share them."""
@@ -90,7 +90,7 @@ def _own_problem(annotation: Any) -> str | None:
     cls = class_of(annotation)
     if cls in COLLECTIONS or cls in ITERABLES:  # a decoder sees their items only when it has some
         return _decoder_problem(plain_annotation(annotation))
-    if is_typeddict(cls) and _has_extra_items(cls):
+    if is_typed_dict(cls) and _has_extra_items(cls):
         return (
             f"the extra items of {cls.__name__} would be lost; declare each key, or annotate a "
             "dict[str, …] instead"
@@ -114,7 +114,7 @@ def _own_problem(annotation: Any) -> str | None:
 
 
 def _has_extra_items(cls: Any) -> bool:
-    bases = filter(is_typeddict, map(class_of, cls.__orig_bases__))
+    bases = filter(is_typed_dict, map(class_of, cls.__orig_bases__))
     extra = getattr(cls, "__extra_items__", NoExtraItems)
     return extra not in (NoExtraItems, Never) or any(map(_has_extra_items, bases))
 

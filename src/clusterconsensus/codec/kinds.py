@@ -16,7 +16,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import PurePath
 from types import NoneType
-from typing import Any, is_typeddict
+from typing import Any
 from uuid import UUID
 
 import msgspec
@@ -25,6 +25,7 @@ from clusterconsensus.codec.records import (
     is_frozen,
     is_named_tuple,
     is_record,
+    is_typed_dict,
     values_of,
     with_values,
 )
@@ -207,7 +208,7 @@ def _describe(cls: type) -> Kind:
         return Kind(Shape.SCALAR, is_mutable=False)
     if is_named_tuple(cls):
         return replace(CONTAINERS[tuple], is_mutable=not is_frozen(cls), build=_new_named_tuple)
-    if is_typeddict(cls):
+    if is_typed_dict(cls):
         return CONTAINERS[dict]
     if base := next((each for each in cls.__mro__ if each in CONTAINERS), None):
         is_mutable = CONTAINERS[base].is_mutable or bool(cls.__dictoffset__)
