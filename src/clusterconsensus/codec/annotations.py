@@ -142,6 +142,7 @@ def annotations_in(
     *annotations: Any,
     with_bounds: bool = False,
     with_fields: bool = True,
+    with_bases: bool = False,
     is_opaque: Callable[[type], bool] | None = None,
 ) -> list[Any]:
     """Return annotations and everything in them, breadth first. Checksums depend on the order.
@@ -152,6 +153,7 @@ def annotations_in(
     Arguments:
         with_bounds: Whether to include the bounds of type variables.
         with_fields: Whether to include the annotations of the fields of records.
+        with_bases: Whether that includes the type arguments of their base classes.
         is_opaque: Selects the classes whose fields are left out nevertheless.
     """
     found = list(annotations)
@@ -162,12 +164,19 @@ def annotations_in(
             expanded[id(cls)] = cls
             if with_fields and has_fields(cls) and not (is_opaque and is_opaque(cls)):
                 found += _readable_types(cls)
+                found += base_arguments(cls) if with_bases else ()
             found += _targets(cls)
             if with_bounds and isinstance(cls, TypeVar):
                 with suppress(NameError):
                     found.append(cls.__bound__)
         found += get_args(annotation)
     return found
+
+
+def base_arguments(cls: type) -> list[Any]:
+    """Return the type arguments of a class's bases: ``Order`` for ``class Orders(Page[Order])``."""
+    bases = [base for each in cls.__mro__ for base in getattr(each, "__orig_bases__", ())]
+    return [argument for base in bases for argument in get_args(base)]
 
 
 def _readable_types(cls: Any) -> list[Any]:
