@@ -6,6 +6,8 @@ from kombu import Queue
 
 from clusterconsensus.celery.outages import call_in_loop
 from clusterconsensus.store.model.operations import RevokeLease
+from clusterconsensus.store.replicated.leases import Kind
+from clusterconsensus.sync.wrapper import wrapped
 from tests.harness.waiting import until
 from tests.support.patience import PATIENCE
 
@@ -47,6 +49,11 @@ class Reader:
     def finish(self, count):
         """Acknowledge messages, and return the names of their tasks."""
         return [each.ack() or each.headers["task"] for each in (self.next() for _ in range(count))]
+
+
+def counts_a_stop(store, key):
+    """Return whether a key's lease is on the key clock, which ``test_stopped_time`` checks."""
+    return wrapped(store).state.leases[store.entry(key).lease].kind is Kind.KEY
 
 
 def keys(store, prefix=""):

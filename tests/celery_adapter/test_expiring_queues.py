@@ -7,7 +7,8 @@ import pytest
 from kombu import Exchange, Queue
 
 from clusterconsensus.celery import expiring_queues
-from tests.celery_adapter.broker_readers import WEEK, keys
+from clusterconsensus.sync.wrapper import wrapped
+from tests.celery_adapter.broker_readers import WEEK, counts_a_stop, keys
 from tests.harness.waiting import until
 
 NEWS = Exchange("news", "fanout", durable=False)
@@ -129,6 +130,17 @@ def test_queue_of_a_crashed_consumer_expires(store, publish, read, monkeypatch):
     store.advance(60)
     assert not old_sender_routes(store)
     assert publish() == 0
+
+
+@pytest.mark.essential
+def test_key_of_a_live_consumer_does_not_count_a_stop_and_ends_with_it(store, read):
+    reader = read(SUBSCRIBER)
+    [holder] = until(lambda: holders(store))
+    assert not counts_a_stop(store, holder)
+    assert counts_a_stop(store, holder.partition("#")[0] + "#idle")
+    lease = store.entry(holder).lease
+    reader.consumer.cancel()
+    until(lambda: lease not in wrapped(store).state.leases)
 
 
 def old_sender_routes(store):
