@@ -10,6 +10,7 @@ import pytest
 
 from clusterconsensus.django.testing import current_store
 from tests.harness.commands import run_process
+from tests.harness.ports import free_ports
 from tests.support.documents import example, value
 from tests.support.patience import PATIENCE
 
@@ -122,18 +123,7 @@ COMMANDS = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("has_variable", [True, False])
-@pytest.mark.parametrize("runner", COMMANDS)
-def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(
-    tmp_path, short_path, runner, has_variable
-):
-    files = {name: textwrap.dedent(text) for name, text in PROJECT.items()}
-    files["test_shop.py"] += example("unit-tests/django")
-    if runner == "pytest":
-        files["conftest.py"] = value("unit-tests/plugin")
-    else:
-        files["settings.py"] += value("unit-tests/runner")
+def run_tests(tmp_path, short_path, files, runner, has_variable=True):
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     variables = {
@@ -155,9 +145,77 @@ def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(
         timeout=2 * PATIENCE,
     )
     assert done.returncode == 0, done.stdout
-    assert re.search("Ran 5 tests|5 passed", done.stdout), done.stdout
+    return done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_variable", [True, False])
+@pytest.mark.parametrize("runner", COMMANDS)
+def test_documented_line_gives_each_test_an_empty_store_and_starts_no_member(
+    tmp_path, short_path, runner, has_variable
+):
+    files = {name: textwrap.dedent(text) for name, text in PROJECT.items()}
+    files["test_shop.py"] += example("unit-tests/django")
+    if runner == "pytest":
+        files["conftest.py"] = value("unit-tests/plugin")
+    else:
+        files["settings.py"] += value("unit-tests/runner")
+    output = run_tests(tmp_path, short_path, files, runner, has_variable)
+    assert re.search("Ran 5 tests|5 passed", output), output
     assert not (tmp_path / "real").exists()
     assert list(short_path.glob("clusterconsensus-*")) == []
+
+
+WITHOUT_RUNNER = """
+from django.core.cache import cache, caches
+from django.test import SimpleTestCase, override_settings
+
+from clusterconsensus.django import store_of
+from clusterconsensus.testing import BlockingTemporaryStore
+from django.core.exceptions import ImproperlyConfigured
+from tasks import count_users
+import others
+
+
+@override_settings(ALLOWED_HOSTS=["shop.example"])
+class Tests(SimpleTestCase):
+    def test_refused(self):
+        named = [lambda name=name: store_of(f"others.{name}") for name in ("client", "lazy")]
+        for use in (cache.clear, caches["own"].clear, count_users.enqueue, *named):
+            with self.assertRaisesRegex(ImproperlyConfigured, "real store: set TEST_RUNNER"):
+                use()
+
+    def test_accepted(self):
+        store_of("others.temporary")
+        store_of("others.in_temporary_directory")
+        with BlockingTemporaryStore() as store, store.redirect(others.client):
+            store_of("others.client").put("a", "1")
+        with override_settings(CLUSTERCONSENSUS_TESTS_USE_REAL_STORE=True):
+            store_of("unshared.store")
+"""
+OTHER_STORES = """
+import tempfile
+
+from clusterconsensus.sync import Store, StoreClient
+from clusterconsensus.testing import BlockingTemporaryStore
+
+client = StoreClient({address!r})
+lazy = Store.from_env(lazy=True)
+temporary = BlockingTemporaryStore()
+in_temporary_directory = Store("a", members=dict(a="127.0.0.1:0"), directory=tempfile.mkdtemp())
+"""
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("runner", ["manage", pytest.param("pytest", marks=pytest.mark.slow)])
+def test_without_the_runner_only_a_temporary_store_is_accepted(tmp_path, short_path, runner):
+    files = {name: textwrap.dedent(text) for name, text in PROJECT.items() if "test" not in name}
+    files["settings.py"] += "del ROOT_URLCONF"
+    files["test_shop.py"] = WITHOUT_RUNNER
+    files["others.py"] = OTHER_STORES.format(address=f"127.0.0.1:{free_ports(1)[0]}")
+    output = run_tests(tmp_path, short_path, files, runner)
+    assert re.search("Ran 2 tests|2 passed", output), output
+    assert not (tmp_path / "real").exists()
 
 
 def test_current_store_without_the_runner_names_the_setting():

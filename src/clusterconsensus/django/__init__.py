@@ -4,7 +4,7 @@
 ``cache_settings`` reads ``CACHES``, ``checks`` reports its problems, and ``sessions`` is an engine.
 ``tasks`` is the task backend, and ``management`` has its worker command.
 ``apps`` registers Django's check of ``TASKS``.
-``testing`` gives each test of a project an empty store.
+``testing`` gives each test of a project an empty store, and ``real_store`` refuses other tests.
 """
 
 from clusterconsensus.django import checks  # noqa: F401 - the import registers them
