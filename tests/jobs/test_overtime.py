@@ -140,6 +140,27 @@ def test_tick_that_a_stop_interrupts_is_not_repeated(jobs, release):
     assert ticks == sorted(set(ticks))
 
 
+@pytest.mark.essential
+@pytest.mark.parametrize("is_task", [False, True])
+def test_only_try_that_a_stop_interrupts_in_its_overtime_is_not_repeated(jobs, release, is_task):
+    def pay(order: str):
+        payments.append(order)
+        if order == "first":
+            release.wait(PATIENCE)
+
+    payments = []
+    jobs = Jobs(jobs.store, grace=0)
+    options = {"time_limit": LIMIT, "max_tries": 1}
+    job = jobs.task(**options)(pay) if is_task else jobs.queue("payments", **options)(pay)
+    send = job.enqueue if is_task else job.put
+    with jobs:
+        for order in ("first", "second"):  # a second loop starts when the overtime begins
+            send(order)
+        until(lambda: len(payments) == 2 and job.queue.size() == 1)
+    jobs.store.run_until_empty(job)
+    assert (payments, len(job.queue.dead_letters())) == (["first", "second"], 1)
+
+
 def test_async_task_in_a_thread_is_cancelled_at_its_limit(jobs):
     @jobs.task(time_limit=LIMIT, max_tries=1)
     async def sleep():
