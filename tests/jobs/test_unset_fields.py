@@ -216,4 +216,4 @@ def test_previous_release_shares_tasks_queues_and_maps_without_a_loss(
             results.append(jobs.get_result(until(lambda: store.get("id")).decode()))
             arrived += [each.wait(PATIENCE) for each in results]
     assert [each.model_dump() for each in arrived] == [sent.model_dump()] * 23
-    assert arrived[0].model_fields_set == set(kind.model_fields)
+    assert arrived[0].model_fields_set == {"city"}
