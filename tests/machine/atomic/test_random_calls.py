@@ -4,7 +4,7 @@ from collections import OrderedDict, deque
 
 import pytest
 
-from clusterconsensus.machine.atomic import journal, layouts, plan, table
+from clusterconsensus.machine.atomic import calls, layouts, plan, table
 from tests.machine.atomic.random_calls import compare_with_twin
 from tests.support.searches import how_many
 
@@ -25,7 +25,7 @@ def without_restoring(saver):
 
 def forget(kind):
     return lambda patch: patch.setitem(
-        layouts._CONTAINERS, kind, without_restoring(layouts._CONTAINERS[kind])
+        layouts._ITEM_SAVERS, kind, without_restoring(layouts._ITEM_SAVERS[kind])
     )
 
 
@@ -39,23 +39,33 @@ def restore_without_order(items, saved):
     dict.update(items, saved)
 
 
+def is_own_class(hint):
+    return isinstance(hint, type) and hint.__module__ != "typing"
+
+
+class WithoutReferences(set):
+    def issuperset(self, kinds):
+        return True
+
+
 def write_through(self, key, value):
     self._gone.discard(key)
     self._rows[key] = value
 
 
 FAULTS = {
-    **{kind.__name__: forget(kind) for kind in (list, OrderedDict, deque, set, bytearray)},
+    **{kind.__name__: forget(kind) for kind in (list, OrderedDict, deque, set)},
+    "bytearray": replace(layouts, "_buffer_saver", lambda kind: lambda items, steps: ()),
     "order of a dict": replace(layouts, "_restore_dict", restore_without_order),
     "slots": replace(layouts, "_slots_saver", lambda slots: lambda record, steps: ()),
     "replaced __dict__": replace(
         layouts, "_restore_attributes", lambda record, saved: layouts._restore_dict(*saved)
     ),
-    "content of a tuple": lambda patch: patch.setitem(layouts._CONTAINERS, tuple, lambda *_: ()),
+    "content of a tuple": lambda patch: patch.setitem(layouts._ITEM_SAVERS, tuple, lambda *_: ()),
     "parts of a frozen record": replace(
-        plan, "_is_immutable", lambda hint: isinstance(hint, type) and hint.__module__ != "typing"
+        plan, "are_immutable", lambda *hints: all(map(is_own_class, hints))
     ),
-    "nested objects": replace(journal, "_are_atoms", lambda kinds: True),
+    "nested objects": lambda patch: patch.setattr(calls.LAYOUTS, "atoms", WithoutReferences()),
     "scan of a table": replace(table.Table, "_saving", lambda self, values, has_pairs: values),
     "write of a table": replace(table.Table, "__setitem__", write_through),
     "commit of a table": replace(
@@ -67,7 +77,8 @@ FAULTS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_planted_fault_is_found(fault, monkeypatch):
-    monkeypatch.setattr(layouts, "_layouts", {})
+    monkeypatch.setattr(calls, "LAYOUTS", layouts.Layouts(layouts._inspect))
+    monkeypatch.setattr(layouts, "LAYOUTS", calls.LAYOUTS)
     FAULTS[fault](monkeypatch)
     with pytest.raises(AssertionError):  # noqa: PT012
         for seed in range(40):

@@ -5,7 +5,7 @@ The values decide, because nothing enforces the annotations of a record that a q
 
 from collections.abc import Callable, Collection, Iterable
 from functools import lru_cache, partial
-from itertools import chain
+from itertools import chain, repeat
 from operator import attrgetter
 from typing import Any
 
@@ -19,6 +19,9 @@ SCALARS = frozenset(each for each in LEAVES if not kind_of(each).is_mutable)
 MAX_PARTS_PER_VALUE = 64
 """Limits the search of a whole collection, which visits a shared part once for each reference."""
 
+type Verdicts = dict[int, tuple[bool, object]]
+"""By id, whether a value is constant, and the value, which keeps its id in use."""
+
 type Column = Callable[[Collection[Any]], Iterable[Any]]
 """Returns some of the parts of values that have one type."""
 
@@ -26,42 +29,47 @@ _flatten = chain.from_iterable
 _values_of: Callable[[Any], Iterable[Any]] = dict.values
 
 
-class Constants:
-    """The verdicts on the values of one result. Each value is examined once."""
+def is_constant(value: Any, verdicts: Verdicts) -> bool:
+    """Return whether a value is constant. One that contains itself does not count.
 
-    __slots__ = ("_examined", "_verdicts")
-
-    def __init__(self) -> None:
-        self._verdicts: dict[int, bool] = {}
-        self._examined: list[object] = []
-        """Keeps the ids in use."""
-
-    def include(self, value: object) -> bool:
-        """Return whether a value is constant. One that contains itself does not count."""
-        verdicts = self._verdicts
-        pending: list[tuple[Any, list[Any] | None]] = [(value, None)]
-        while pending:
-            each, parts = pending.pop()
-            if parts is not None:
-                verdicts[id(each)] = all(verdicts[id(part)] for part in parts)
-            elif id(each) not in verdicts:
-                self._examined.append(each)
-                parts = _other_parts(each)
-                verdicts[id(each)] = parts == []
-                if parts:
-                    pending.append((each, parts))
-                    pending += [(part, None) for part in parts]
-        return verdicts[id(value)]
+    ``verdicts`` collects the results for nested values, so that each is examined once.
+    """
+    if id(value) in verdicts:
+        return verdicts[id(value)][0]
+    parts = _open_parts(value)
+    if not parts:
+        return parts is not None
+    verdicts[id(value)] = False, value
+    pending: list[tuple[Any, list[Any] | None]] = [(value, parts)]
+    pending += zip(parts, repeat(None))
+    while pending:
+        each, parts = pending.pop()
+        if parts is not None:
+            verdicts[id(each)] = all(verdicts[id(part)][0] for part in parts), each
+        elif id(each) not in verdicts:
+            parts = _open_parts(each)
+            verdicts[id(each)] = parts == [], each
+            if parts:
+                pending.append((each, parts))
+                pending += zip(parts, repeat(None))
+    return verdicts[id(value)][0]
 
 
-def _other_parts(value: Any) -> list[Any] | None:
-    """Return the parts of a value except the common scalars, or None if the value can change."""
-    if (columns := _columns_of([value], type(value))) is None:
+def _open_parts(value: Any) -> list[Any] | None:
+    """Return the parts on which a value's verdict depends, or None if it or a part can change."""
+    if (columns := _stored_columns(type(value))) is None:
         return None
+    found = []
     try:
-        return [each for read in columns for each in read([value]) if type(each) not in SCALARS]
+        for read in columns:
+            for part in read((value,)):
+                if type(part) not in SCALARS:
+                    if _stored_columns(type(part)) is None:
+                        return None
+                    found.append(part)
     except AttributeError:  # a field can still be set
         return None
+    return found
 
 
 def are_constant(values: Collection[Any]) -> bool:
@@ -105,8 +113,10 @@ def _stored_columns(cls: type) -> tuple[Column, ...] | None:
         return None
     if kind.shape is Shape.SCALAR:
         return ()
-    if kind.shape is not Shape.RECORD:
+    if kind.shape is Shape.MAPPING:
         return (lambda group: _flatten(map(kind.parts, group)),)
+    if kind.shape is not Shape.RECORD:
+        return (_flatten,)
     if has_compiled_base(cls):
         return None
     slots = () if is_model(cls) else slots_of(cls)  # a frozen model's only describe its fields
