@@ -106,8 +106,7 @@ def _columns_of(group: Collection[Any], kind: type) -> tuple[Column, ...] | None
     return columns
 
 
-@lru_cache(maxsize=1024)
-def _stored_columns(cls: type) -> tuple[Column, ...] | None:
+def _find_stored_columns(cls: type) -> tuple[Column, ...] | None:
     kind = kind_of(cls)
     if kind.is_mutable:
         return None
@@ -124,6 +123,9 @@ def _stored_columns(cls: type) -> tuple[Column, ...] | None:
     if cls.__dictoffset__:
         columns.append(lambda group: _flatten(map(_values_of, map(vars, group))))
     return tuple(columns)
+
+
+_stored_columns: Callable[[type], tuple[Column, ...] | None] = lru_cache(1024)(_find_stored_columns)
 
 
 @lru_cache(maxsize=1024)
