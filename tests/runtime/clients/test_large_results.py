@@ -32,20 +32,23 @@ def fetches_of(member):
 @pytest.mark.parametrize("names", ["a", pytest.param("abc", marks=pytest.mark.slow)])
 @with_shops
 async def test_results_arrive_on_the_connections_that_wait_for_them(shops, names, route):
-    shops.monkeypatch.setattr(admission, "MAX_UNREAD_BYTES", 12 * MEGABYTE)
+    size = 4 * MEGABYTE  # more than the kernel buffers
+    count = 5
     member = await shops.start(names, SETTINGS)
     relay = await shops.relay()
     client = await shops.client(relay.address)
     if route == "http":
         shops.monkeypatch.setattr(class_lines, "LARGE_BYTES", 0)
+        shops.monkeypatch.setattr(admission, "MAX_UNREAD_BYTES", 3 * MEGABYTE)
     shops.http.clear()
     relay.is_open.clear()
-    results = asyncio.gather(*(client.call(Shop.echo, b"x", MEGABYTE) for _ in range(COUNT)))
+    results = asyncio.gather(*(client.call(Shop.echo, b"x", size) for _ in range(count)))
     applier = member.client_access.driver().parts.applier
-    await until(lambda: applier.sessions.outcome_bytes() >= COUNT * MEGABYTE)
+    await until(lambda: applier.sessions.outcome_bytes() >= count * size)
+    await member.read(Shop.sum)  # the responses have begun by now
     relay.is_open.set()
-    assert await results == [b"x" * MEGABYTE] * COUNT
-    assert len(shops.http) == (COUNT if route == "http" else 0)
+    assert await results == [b"x" * size] * count
+    assert len(shops.http) == (count if route == "http" else 0)
     await until(lambda: fetches_of(member).has_room(fetches.MAX_BYTES))
 
 
