@@ -16,15 +16,24 @@ INSTALLED_APPS = ["clusterconsensus.django"] + ["django_tasks"] * (django.VERSIO
 TASKS = {
     "default": {
         "BACKEND": "clusterconsensus.django.tasks.TaskBackend",
-        "OPTIONS": {"SCHEDULES": {"shop.tasks.misspelt": "@daily"}},
+        "OPTIONS": {"SCHEDULES": {"reports.nightly": "@daily", "shop.tasks.misspelt": "@daily"}},
     }
 }
 """
 
 
+REPORTS = """
+from django.tasks import task
+
+@task(takes_context=True)
+def nightly(context: KnownToTypeCheckers): ...
+"""
+
+
 @pytest.mark.slow
-def test_check_names_a_bad_schedule_in_a_project_whose_urls_import_no_task(tmp_path):
+def test_check_names_only_the_bad_schedule_in_a_project_whose_urls_import_no_task(tmp_path):
     (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "reports.py").write_text(REPORTS)
     done = run_process(
         [sys.executable, "-m", "django", "check"],
         cwd=tmp_path,
@@ -34,3 +43,4 @@ def test_check_names_a_bad_schedule_in_a_project_whose_urls_import_no_task(tmp_p
         timeout=PATIENCE,
     )
     assert "(clusterconsensus.E002) invalid item 'shop.tasks.misspelt'" in done.stderr
+    assert "reports.nightly" not in done.stderr

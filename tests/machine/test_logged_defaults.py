@@ -181,6 +181,42 @@ def test_lack_of_memory_is_not_reported_as_a_changed_default(
         replay()
 
 
+HELD = {
+    "frozendict[str, Line]": {"a": {"size": 2}},
+    "Lines[Line]": {"a": {"size": 2}},
+    "Box[Line]": {"a": {"size": 2}},
+    "Iterable[Line]": [{"size": 2}],
+}
+HOLDERS = """
+from collections.abc import Iterable
+import dataclasses
+type Lines[T] = frozendict[str, T]
+@dataclasses.dataclass
+class Box[T]:
+    a: T
+"""
+FROZEN_DEFAULTS = [
+    "fees: frozendict[str, int] = frozendict(a=<3¦5>)",
+    "fees: Lines[tuple[int, ...]] = made(lambda: frozendict(a=(setting(<3¦5>),)))",
+    "fees: frozendict[str, int] = made(<frozendict¦lambda: frozendict(a=5)>)",
+]
+
+
+@pytest.mark.parametrize("annotation", HELD)
+def test_record_in_any_container_keeps_its_edited_default(annotation):
+    source = HOLDERS + LINE + order("dataclass", f"lines: {annotation}")
+    before, after = replayed(source, ["place", [[{"name": "x", "lines": HELD[annotation]}]], {}])
+    assert "fee=3" in repr(before)
+    assert repr(after) == repr(before)
+
+
+@pytest.mark.parametrize("field", FROZEN_DEFAULTS)
+def test_edited_frozendict_default_changes_no_logged_value(field):
+    before, after = replayed(HOLDERS + order("dataclass", field))
+    assert "fees=frozendict(" in repr(before)
+    assert repr(after) == repr(before)
+
+
 def test_text_becomes_the_equal_member_of_an_enum():
     before, after = replayed(order("dataclass", "size: <str = 's'¦Size = Size.L>"))
     assert after[0].size == before[0].size
