@@ -10,7 +10,7 @@ from clusterconsensus import InvalidChangeError, ReplayError
 from clusterconsensus.feature_levels import CODES_LEVEL
 from clusterconsensus.machine.base import REJECTED
 from clusterconsensus.machine.methods.guard import Guard, objection
-from clusterconsensus.machine.snapshots.attributes import METADATA_KEY
+from clusterconsensus.machine.snapshots.metadata import METADATA_KEY
 from clusterconsensus.runtime.versions.replay import records
 from clusterconsensus.storage.files import RealFiles
 from tests.machine.coded import editions, loaded

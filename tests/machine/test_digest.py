@@ -22,6 +22,7 @@ import pytest
 from pydantic import BaseModel, HttpUrl, SecretStr, create_model
 
 from clusterconsensus import Machine
+from clusterconsensus.feature_levels import FEATURE_LEVEL, LINKS_LEVEL
 from clusterconsensus.machine.digests import digest
 from clusterconsensus.machine.digests.digest import digest_steps
 from tests.codec.values import Colour, Crate, Maker, Size
@@ -76,9 +77,9 @@ class Profile(BaseModel, extra="allow"):
     _draft: bool = False
 
 
-def run_steps(machine):
+def run_steps(machine, level=FEATURE_LEVEL):
     """Return the digests of a machine and the number of steps."""
-    steps, count = digest_steps(machine), 0
+    steps, count = digest_steps(machine, level), 0
     try:
         while True:
             count += 1
@@ -116,7 +117,8 @@ def test_keys_name_attributes_and_fields():
 def test_digests_are_the_same_in_every_release():
     moment = datetime(2030, 1, 2, tzinfo=UTC)
     scalars = [None, True, 1, 0.5, "ä", b"x", moment, Decimal("1.5"), UUID(int=7), Colour.RED]
-    assert of({"a": scalars, 2: (Order("tea"), {Crate(1)}, Node(left=Node()))}) == {
+    value = {"a": scalars, 2: (Order("tea"), {Crate(1)}, Node(left=Node()))}
+    assert run_steps(holding(Any, value), LINKS_LEVEL - 1)[0] == {
         "value": 289246411268464896,
         "value/#720cb40f": 9601207917254171122,
         "value/#720cb40f/Node.left": 4977292820873478400,
@@ -332,10 +334,13 @@ def cycles():
     return [doubled, peer, ring, shop]
 
 
-@pytest.mark.parametrize("index", range(4))
+@pytest.mark.parametrize(
+    ("index", "level"),
+    [(0, FEATURE_LEVEL), (1, FEATURE_LEVEL), (2, LINKS_LEVEL - 1), (3, FEATURE_LEVEL)],
+)
 @pytest.mark.usefixtures("without_collections")
-def test_cycle_is_reported_after_few_steps(index):
-    steps = digest_steps(holding(Any, cycles()[index]))
+def test_cycle_is_reported_after_few_steps(index, level):
+    steps = digest_steps(holding(Any, cycles()[index]), level)
     with pytest.raises(ValueError, match=r"Holder\.value: it contains itself"):
         list(zip(range(50), steps, strict=False))
 

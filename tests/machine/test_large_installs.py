@@ -13,7 +13,7 @@ import pytest
 
 from clusterconsensus import Machine
 from clusterconsensus.codec import outline
-from clusterconsensus.machine.snapshots import attributes
+from clusterconsensus.machine.snapshots import loader
 from tests.machine.helpers import Account, Bank, exact, holding, restarted, untyped
 
 T = TypeVar("T")
@@ -112,10 +112,10 @@ INDIVISIBLE = [
 @pytest.fixture
 def decoded_sizes(monkeypatch):
     """Make the pieces small, and collect the size of each one that is decoded."""
-    sizes, decode = [], attributes.decode_as
+    sizes, decode = [], loader.decode_as
     monkeypatch.setattr(outline, "PIECE_BYTES", PIECE_BYTES)
     monkeypatch.setattr(
-        attributes, "decode_as", lambda data, kind: sizes.append(len(data)) or decode(data, kind)
+        loader, "decode_as", lambda data, kind: sizes.append(len(data)) or decode(data, kind)
     )
     return sizes
 

@@ -10,16 +10,15 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from operator import mul
-from typing import Any, get_args, get_origin
+from typing import Any
 
 from clusterconsensus.codec.records import is_model
 from clusterconsensus.machine.base import attributes_of
 from clusterconsensus.machine.digests.encoding import class_name, record_layout
-from clusterconsensus.machine.fields import record_fields, types_in
+from clusterconsensus.machine.fields import record_fields, record_types_in, types_in
 from clusterconsensus.util.checksum import small_crc32
 
 MAX_DEPTH = 8
@@ -181,16 +180,19 @@ def _typed_dicts(annotation: Any) -> frozenset[str]:
     key_lists = set()
     pending = [annotation]
     for current in pending:  # the list grows
-        kind = get_origin(current) or current
-        # These attributes hold the target of a NewType, and of the type statement.
-        inner_annotations: Iterable[Any] = [
-            getattr(kind, name) for name in ("__supertype__", "__value__") if hasattr(kind, name)
-        ]
-        if hasattr(kind, "__required_keys__"):  # a TypedDict
-            key_lists.add(",".join(sorted(kind.__annotations__)))
-            resolved_annotations = [field.annotation for field in record_fields(kind) or ()]
-            inner_annotations = resolved_annotations or kind.__annotations__.values()
-        pending += [
-            part for part in (*inner_annotations, *get_args(current)) if part not in pending
-        ]
+        for kind in types_in(current, with_fields=False):
+            if hasattr(kind, "__required_keys__"):  # a TypedDict
+                key_lists.add(",".join(sorted(kind.__annotations__)))
+                inner = [field.annotation for field in record_fields(kind) or ()]
+                pending += [
+                    each for each in inner or kind.__annotations__.values() if each not in pending
+                ]
     return frozenset(key_lists)
+
+
+@lru_cache(maxsize=1024)
+def layouts_below(kind: Any) -> frozenset[str]:
+    """Return the layouts of a record class, and of all record types that it can refer to."""
+    classes = record_types_in(kind)
+    layouts = {layout[0] for each in classes if (layout := record_layout(each))}
+    return frozenset(layouts.union(*map(_typed_dicts, classes)))

@@ -21,7 +21,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from clusterconsensus.codec.nesting import SETS
+from clusterconsensus.codec.kinds import SETS, Shape, kind_of
 from clusterconsensus.machine.fields import record_fields
 
 pack = msgspec.msgpack.Encoder().encode
@@ -157,10 +157,21 @@ def record_layout(kind: type[Any]) -> tuple[str, tuple[str, ...]] | None:
     return f"{class_name(kind)}({','.join(names)})", tuple(names)
 
 
-def encode_key(value: Any, layouts: set[str], *, is_exact: bool) -> bytes:
+def _is_scalar(kind: Any) -> bool:
+    return record_layout(kind) is None and kind_of(kind).base is None
+
+
+is_scalar: Callable[[type], bool] = lru_cache(maxsize=1024)(_is_scalar)
+"""Return whether values of a type have no parts that a digest can see."""
+
+
+def encode_key(
+    value: Any, layouts: set[str], *, is_exact: bool, has_all_kinds: bool = False
+) -> bytes:
     """Encode a dict key or set member for a digest, in the same way in every process.
 
-    Without ``is_exact``, scalars that compare equal have the same encoding.
+    Without ``is_exact``, scalars that compare equal have the same encoding. Without
+    ``has_all_kinds``, a mapping counts only by the name of its class, as before feature level 11.
 
     The description of each record class in it is added to ``layouts``, because the encoding depends
     on that class's fields.
@@ -178,8 +189,13 @@ def encode_key(value: Any, layouts: set[str], *, is_exact: bool) -> bytes:
     elif issubclass(kind, (tuple, list, *SETS)) and not issubclass(kind, Enum):
         tag = "set" if issubclass(kind, SETS) else "tuple"
         parts = value
+    elif has_all_kinds and kind_of(kind).shape is Shape.MAPPING:
+        tag = "set"
+        parts = list(value.items())
     else:
         return scalar_encoder(kind)(value)
-    encoded = [encode_key(part, layouts, is_exact=is_exact) for part in parts]
+    encoded = [
+        encode_key(part, layouts, is_exact=is_exact, has_all_kinds=has_all_kinds) for part in parts
+    ]
     # The tag keeps different types apart. A set is sorted, because its order varies by process.
     return tagged(tag, sorted(encoded) if tag == "set" else encoded)
