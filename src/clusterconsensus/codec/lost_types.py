@@ -4,7 +4,7 @@ A part of an annotation is *untyped* if it leaves the type open, as the values o
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import cached_property
 from typing import Any
 
@@ -53,10 +53,10 @@ class LostTypes:
         """
         if not self.has_untyped_part or _are_equal(sent, arrived):
             return
-        if all(issubclass(each, _KEEP_CONTENT) for each in _types_in([sent])):
+        before = _types_in(_untyped_parts([sent], self._annotation))
+        if all(issubclass(each, _KEEP_CONTENT) for each in before):
             return
-        before = _types_in(_untyped_parts(sent, self._annotation))
-        after = _types_in(_untyped_parts(arrived, self._annotation))
+        after = _types_in(_untyped_parts([arrived], self._annotation))
         for lost in _missing(before, after):
             if not issubclass(lost, _KEEP_CONTENT):
                 name = lost.__name__
@@ -100,24 +100,28 @@ def _are_equal(sent: object, arrived: object) -> bool:
         return False
 
 
-def _untyped_parts(value: object, annotation: Any) -> Iterator[object]:
-    """Yield the outermost parts of a value whose type the annotation leaves open."""
-    if _is_open(annotation) or _becomes_plain_mapping(value, annotation):
-        yield value
-        return
-    for _, part, part_type in annotated_parts(value, annotation):
-        if type(part) not in SIMPLE and part_type is not UNDECLARED:
-            yield from _untyped_parts(part, part_type)
+def _untyped_parts(values: list[Any], annotation: Any) -> list[object]:
+    """Return the outermost parts of some values whose type the annotation leaves open."""
+    if annotation is UNDECLARED:
+        return []
+    if _is_open(annotation):
+        return values
+    plain = {cls for cls in set(map(type, values)) if _becomes_plain_mapping(cls, annotation)}
+    found = [each for each in values if type(each) in plain]
+    typed = [each for each in values if type(each) not in plain]
+    for parts, part_type in annotated_parts(typed, annotation):
+        found += _untyped_parts(parts, part_type)
+    return found
 
 
 def _is_open(annotation: Any) -> bool:
     return annotation is not UNDECLARED and any(form.is_open for form in forms_of(annotation))
 
 
-def _becomes_plain_mapping(value: object, annotation: Any) -> bool:
+def _becomes_plain_mapping(cls: type, annotation: Any) -> bool:
     """Return whether a record is given for a bare ``dict``, or a mapping for an ``Iterable``."""
     forms = forms_of(annotation)
-    shape = kind_of(type(value)).shape
+    shape = kind_of(cls).shape
     if shape in (Shape.MAPPING, Shape.RECORD) and any(form.cls in ITERABLES for form in forms):
         return True
     return shape is Shape.RECORD and any(

@@ -1,13 +1,14 @@
 """Finds the annotation of each part of a value, which may also be plain data for a record."""
 
-from collections.abc import Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Literal, get_args
 
 from clusterconsensus.codec.annotations import alternatives, class_of, field_types, has_fields
 from clusterconsensus.codec.containers import plain_annotation
-from clusterconsensus.codec.kinds import ABSTRACT, SIMPLE, Shape, kind_of
+from clusterconsensus.codec.kinds import ABSTRACT, CONTAINERS, EXACT, Shape, kind_of
 from clusterconsensus.codec.records import is_array_like, is_model, is_root_model, tag_of, values_of
 
 UNDECLARED = sentinel("UNDECLARED")
@@ -53,48 +54,85 @@ def forms_in(annotation: Any, *, with_models: bool = True) -> Iterator[Form]:
                         found.append(part)
 
 
-def annotated_parts(value: Any, annotation: Any) -> Iterator[tuple[object, object, Any]]:
-    """Yield the key or index of each part of a value, the part, and its annotation.
+def annotated_parts(values: Iterable[Any], annotation: Any) -> Iterator[tuple[list[Any], Any]]:
+    """Yield the parts of some values in groups, each with its annotation, except ``EXACT`` ones.
 
-    The keys of a mapping are parts too, unless they are simple. Nothing is yielded if the value has
-    the shape of no alternative.
+    The group of ``UNDECLARED`` has the key or index of each such part instead. A value that has the
+    shape of no alternative is skipped.
     """
-    while is_root_model(type(value)):
-        value = value.root
-    cls = type(value)
+    for form, group in _by_form(values, forms_of(annotation)):
+        columns: defaultdict[object, list[Any]] = defaultdict(list)
+        keys = []
+        others = []
+        for items in group:
+            for key, part in items.items():
+                if key in form.fields:
+                    if type(part) not in EXACT:
+                        columns[key].append(part)
+                elif form.others is UNDECLARED:
+                    others.append(key)
+                elif type(part) not in EXACT:
+                    others.append(part)
+                if type(key) not in EXACT and form.keys is not UNDECLARED:
+                    keys.append(key)
+        for key, parts in columns.items():
+            yield parts, form.fields[key]
+        if keys:
+            yield keys, form.keys
+        if others:
+            yield others, form.others
+
+
+def undeclared_keys(values: list[Any], annotation: Any) -> list[object]:
+    """Return the keys in decoded JSON for which their records have no field."""
+    found = []
+    for parts, part_type in annotated_parts(values, annotation):
+        found += parts if part_type is UNDECLARED else undeclared_keys(parts, part_type)
+    return found
+
+
+def _by_form(
+    values: Iterable[Any], forms: tuple[Form, ...]
+) -> Iterable[tuple[Form, list[Mapping[Any, object]]]]:
+    """Group values by the alternative that decodes them, each as its parts by key or index."""
+    fitting: dict[type, tuple[Shape, list[Form]]] = {}
+    groups: dict[int, tuple[Form, list[Mapping[Any, object]]]] = {}
+    for value in values:
+        while type(value) not in CONTAINERS and is_root_model(type(value)):
+            value = value.root
+        cls = type(value)
+        if cls not in fitting:
+            fitting[cls] = kind_of(cls).shape, _forms_for(cls, forms)
+        shape, candidates = fitting[cls]
+        if not candidates:
+            continue
+        form = candidates[0]
+        items: Mapping[Any, object]
+        if shape is Shape.MAPPING:
+            items = value
+        elif shape is not Shape.RECORD:
+            items = dict(enumerate(value))
+        elif form.encoded_as is Shape.SEQUENCE:
+            items = dict(enumerate([*tag_of(cls).values(), *values_of(value).values()]))
+        else:
+            items = values_of(value)
+        if len(candidates) > 1:
+            form = max(candidates, key=partial(_fit, items=items))
+        groups.setdefault(id(form), (form, []))[1].append(items)
+    return groups.values()
+
+
+def _forms_for(cls: type, forms: tuple[Form, ...]) -> list[Form]:
+    """Return the alternatives that can decode the values of a class."""
     shape = kind_of(cls).shape
-    forms = forms_of(annotation)
-    items: Mapping[Any, object]
-    if shape in (Shape.SEQUENCE, Shape.SET):
-        items = dict(enumerate(value))
-        fitting = [form for form in forms if form.encoded_as is Shape.SEQUENCE]
-    elif shape in (Shape.MAPPING, Shape.RECORD):
-        items = values_of(value) if shape is Shape.RECORD else value
-        fitting = [form for form in forms if form.cls is cls]
-        fitting = fitting or [form for form in forms if form.encoded_as is Shape.MAPPING]
-    else:
-        return
-    if not fitting:
-        return
-    form = fitting[0] if len(fitting) == 1 else max(fitting, key=lambda each: _fit(each, items))
-    if shape is Shape.RECORD and form.encoded_as is Shape.SEQUENCE:
-        items = dict(enumerate([*tag_of(cls).values(), *items.values()]))
-    for key, part in items.items():
-        if type(key) not in SIMPLE:
-            yield key, key, form.keys
-        yield key, part, form.fields.get(key, form.others)
+    if shape in (Shape.SCALAR, Shape.UNKNOWN):
+        return []
+    own = [form for form in forms if form.cls is cls and shape is Shape.RECORD]
+    encoded_as = Shape.MAPPING if shape in (Shape.MAPPING, Shape.RECORD) else Shape.SEQUENCE
+    return own or [form for form in forms if form.encoded_as is encoded_as]
 
 
-def undeclared_keys(data: object, annotation: Any) -> Iterator[object]:
-    """Yield each key in decoded JSON for which its record has no field."""
-    for key, part, part_type in annotated_parts(data, annotation):
-        if part_type is UNDECLARED:
-            yield key
-        elif type(part) not in SIMPLE:
-            yield from undeclared_keys(part, part_type)
-
-
-def _fit(form: Form, items: Mapping[object, object]) -> tuple[bool, int]:
+def _fit(form: Form, items: Mapping[Any, object]) -> tuple[bool, int]:
     """Rank a member of a union by its tags, and then by the number of keys that it accepts."""
     known = [(form.fields[key], part) for key, part in items.items() if key in form.fields]
     has_tags = all(part in get_args(each) for each, part in known if class_of(each) is Literal)

@@ -64,7 +64,7 @@ class Conversion:
 
     def dropped_keys(self, data: object) -> list[object]:
         """Return the keys that ``load`` ignores, because their records have no such field."""
-        return list(undeclared_keys(data, self._kind)) if self.has_records else []
+        return undeclared_keys([data], self._kind) if self.has_records else []
 
     def _check_types(self, value: object, data: bytes) -> None:
         """Refuse a value that would change, and warn the first time that only a type is lost."""

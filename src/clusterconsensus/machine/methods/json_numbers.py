@@ -69,10 +69,8 @@ def _arguments(method: Method, args: list[Any], named: dict[str, Any]) -> dict[s
 
 def _floats_for_decimals(plain: object, annotation: Any) -> Iterator[float]:
     """Yield the floats in plain data that its annotation makes a ``Decimal``."""
-    pending = [(plain, annotation)]
-    for value, declared in pending:  # the list grows
-        if type(value) is not float:
-            parts = annotated_parts(value, declared)
-            pending += [(part, each) for _, part, each in parts if each is not UNDECLARED]
-        elif {Decimal, float} & {form.cls for form in forms_of(declared)} == {Decimal}:
-            yield value
+    pending = [([plain], annotation)]
+    for values, declared in pending:  # the list grows
+        pending += [each for each in annotated_parts(values, declared) if each[1] is not UNDECLARED]
+        if {Decimal, float} & {form.cls for form in forms_of(declared)} == {Decimal}:
+            yield from (each for each in values if type(each) is float)
