@@ -52,6 +52,7 @@ from clusterconsensus.machine.defaults.sameness import (
     varies,
 )
 from clusterconsensus.machine.fields import Field, record_fields, types_in
+from clusterconsensus.machine.methods.large_calls import LARGE_CALL_BYTES, is_kept_by_conversion
 from clusterconsensus.machine.methods.method import CODEC_ERRORS, Arguments, Method
 from clusterconsensus.machine.methods.spelling import check_spelling
 from clusterconsensus.machine.snapshots.array_layout import as_array
@@ -95,6 +96,13 @@ def with_defaults(method: Method, codec: Codec, data: bytes, bound: Arguments) -
         TypeError, msgspec.ValidationError: no form gives every member the same arguments, or a
             field is omitted only because its key is misspelt.
     """
+    is_large = len(data) > LARGE_CALL_BYTES and type(codec) is MsgpackCodec
+    if (
+        is_large
+        and not _takes_inherited_defaults(method)
+        and is_kept_by_conversion(data, method, bound)
+    ):
+        return data
     # Find out what the conversion has done to the data. Decode the call again for that, because
     # validators may have modified the data that ``bound`` came from.
     name, args, named = codec.decode_change(data)
