@@ -8,8 +8,7 @@ from types import GenericAlias
 from typing import Any, get_args
 
 from clusterconsensus.codec.annotations import class_of
-from clusterconsensus.codec.kinds import COLLECTIONS as COLLECTIONS
-from clusterconsensus.codec.kinds import ITERABLES
+from clusterconsensus.codec.kinds import COLLECTIONS, ITERABLES
 
 _COLLECTION_IDS = frozenset(map(id, COLLECTIONS))
 

@@ -8,8 +8,7 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.codec.kinds import BINARY as BINARY
-from clusterconsensus.codec.kinds import SIMPLE, TEXTS
+from clusterconsensus.codec.kinds import BINARY, SIMPLE, TEXTS
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 

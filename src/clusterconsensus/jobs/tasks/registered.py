@@ -22,7 +22,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.kinds import SIMPLE
 from clusterconsensus.codec.unset import unset_within
 from clusterconsensus.jobs import functions
 from clusterconsensus.jobs.runner import OwnLimits, Plan, Registration

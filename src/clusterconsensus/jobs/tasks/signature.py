@@ -16,7 +16,7 @@ from typing import Any, Optional
 
 from msgspec import Raw
 
-from clusterconsensus.codec.nesting import SIMPLE
+from clusterconsensus.codec.kinds import SIMPLE
 from clusterconsensus.codec.unset import Unset, restore_unset, unset_within
 from clusterconsensus.jobs.functions import Function, annotation_of, name_of, wrappers_accept
 from clusterconsensus.jobs.tasks.conversion import Conversion, ResultConversion

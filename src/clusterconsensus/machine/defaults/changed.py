@@ -23,10 +23,9 @@ from typing import Any, is_typeddict
 
 import msgspec
 
-from clusterconsensus.codec.canonical import force_setattr
 from clusterconsensus.codec.kinds import SIMPLE
 from clusterconsensus.codec.models import convert
-from clusterconsensus.codec.records import has_hook, is_model, omits_defaults
+from clusterconsensus.codec.records import force_setattr, has_hook, is_model, omits_defaults
 from clusterconsensus.machine.defaults.inexact import are_same_options
 from clusterconsensus.machine.defaults.recorded import (
     ABSENT,

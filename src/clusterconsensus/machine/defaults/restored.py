@@ -24,10 +24,9 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.codec.canonical import force_setattr
 from clusterconsensus.codec.kinds import SIMPLE
 from clusterconsensus.codec.nesting import is_flat
-from clusterconsensus.codec.records import is_model, runs_own_code
+from clusterconsensus.codec.records import force_setattr, is_model, runs_own_code
 from clusterconsensus.machine.defaults.attachments import Attachment, Path, parts_of, value_of
 from clusterconsensus.machine.defaults.logged import logged_defaults_of
 from clusterconsensus.machine.defaults.sameness import is_strictly_equal

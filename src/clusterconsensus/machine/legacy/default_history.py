@@ -13,8 +13,7 @@ from typing import Any
 
 import msgspec
 
-from clusterconsensus.codec.canonical import force_setattr
-from clusterconsensus.codec.records import has_hook, is_model
+from clusterconsensus.codec.records import force_setattr, has_hook, is_model
 from clusterconsensus.machine.defaults.saved_values import Adapt, SavedValue, save
 from clusterconsensus.machine.defaults.tables import ATTRIBUTES, Owner, Place, Table
 from clusterconsensus.machine.fields import Field, default_value
