@@ -85,7 +85,7 @@ def annotated_parts(values: Iterable[Any], annotation: Any) -> Iterator[tuple[li
 
 def undeclared_keys(values: list[Any], annotation: Any) -> list[object]:
     """Return the keys in decoded JSON for which their records have no field."""
-    found = []
+    found: list[object] = []
     for parts, part_type in annotated_parts(values, annotation):
         found += parts if part_type is UNDECLARED else undeclared_keys(parts, part_type)
     return found
