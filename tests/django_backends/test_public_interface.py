@@ -82,7 +82,7 @@ def test_backends_use_only_the_public_interface():
     assert internal_names("from clusterconsensus.sync.bridge import Bridge")
     assert internal_names("store.internals")
     for path in Path(clusterconsensus.django.__path__[0]).rglob("*.py"):
-        if path.name == "testing.py":  # not a backend, but part of the test stores
+        if path.name in ("testing.py", "real_store.py"):  # no backend, but part of the test stores
             continue
         shared = {f"clusterconsensus.{name}" for name in SHARED.get(path.name, ())}
         if path.name == "clusterconsensus_worker.py":  # it prepares the plan of a process
