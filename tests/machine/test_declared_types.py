@@ -2,7 +2,7 @@
 
 import re
 from decimal import Decimal
-from types import FunctionType
+from types import FunctionType, MappingProxyType
 from typing import Any, ClassVar, Final
 
 import pytest
@@ -188,6 +188,14 @@ def test_no_holder_hides_an_unsupported_type(holder, name):
     annotation, _ = HOLDERS[holder](UNSUPPORTED[name][0])
     with pytest.raises((TypeError, SettingsError), match=r"Holder\.value has an unsupported type"):
         check_machine(holding(deque_or_none(annotation), None))
+
+
+def test_initial_value_that_cannot_be_copied_is_refused_by_name():
+    class Shop(Machine):
+        prices: MappingProxyType[str, int] = MappingProxyType({})
+
+    with pytest.raises(TypeError, match=r"Shop\.prices has an unsupported type"):
+        Shop()
 
 
 def deque_or_none(annotation):
