@@ -53,6 +53,7 @@ SHARED = {
     "schedules.py": {
         "jobs.delegated_ticks",  # to find a tick whose runner has died
         "store.recipes.timetable",  # to check a cron rule without a store
+        "util.annotations",  # to read a signature whose annotations are undefined
     },
 }
 
