@@ -12,6 +12,7 @@ import pydantic
 import pytest
 import typing_extensions
 
+from clusterconsensus.calls.outcomes import RESULT
 from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, result_encoder
 from clusterconsensus.codec.annotations import alternatives, field_types, marks_of
 from clusterconsensus.codec.declarations import UndefinedNameError, check_declared
@@ -19,6 +20,7 @@ from clusterconsensus.codec.kinds import CONTAINERS, Shape, kind_of
 from clusterconsensus.codec.models import decode_as, encode_canonical, encoding_at
 from clusterconsensus.feature_levels import KINDS_LEVEL
 from clusterconsensus.machine.fields import encode_default, types_in
+from tests.runtime.helpers import Member, Recorder, changes, group, request, session
 
 
 @dataclasses.dataclass(frozen=True)
@@ -170,3 +172,16 @@ def test_model_with_time_zones_is_encoded_only_from_level_11():
     assert decode_as(encode_canonical(form), Form) == form
     with pytest.raises(ValueError, match="ZoneInfo"):
         encoding_at(KINDS_LEVEL - 1).encode(form)
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(("level", "floors"), [(KINDS_LEVEL - 1, [8, 1]), (KINDS_LEVEL, [1, 8])])
+def test_entry_gets_the_result_bytes_of_its_own_level(level, floors):
+    class Lift(Recorder):
+        def apply(self, change, context):
+            return frozendict(floors=set(change))
+
+    member = Member(Lift())
+    logged = msgspec.structs.replace(group(1, 1, request([8, 1])), level=level)
+    member.feed(session(1), changes(2, logged))
+    assert member.outcomes == [[RESULT + msgspec.msgpack.encode({"floors": floors})]]

@@ -11,7 +11,7 @@ import json
 import sys
 import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate, chain, repeat
@@ -169,10 +169,12 @@ def _add_models(value: Any, path: Path, found: list[tuple[Path, Any]], is_compac
             _add_models(part, (*path, step), found, is_compact)
 
 
-@lru_cache(maxsize=1024)
-def _traits(cls: type) -> tuple[Shape, bool, bool]:
+def _inspect(cls: type) -> tuple[Shape, bool, bool]:
     """Return the shape of a class, whether it is a model, and whether it is a root model."""
     return kind_of(cls).shape, is_model(cls), is_root_model(cls)
+
+
+_traits: Callable[[type], tuple[Shape, bool, bool]] = lru_cache(maxsize=1024)(_inspect)
 
 
 def _parts(value: Any, shape: Shape, *, by_position: bool) -> Iterable[tuple[str | int, object]]:
