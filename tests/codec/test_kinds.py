@@ -18,9 +18,11 @@ from clusterconsensus.codec.annotations import alternatives, field_types, marks_
 from clusterconsensus.codec.declarations import UndefinedNameError, check_declared
 from clusterconsensus.codec.kinds import CONTAINERS, Shape, kind_of
 from clusterconsensus.codec.models import decode_as, encode_canonical, encoding_at
+from clusterconsensus.consensus.sessions import encode_groups
+from clusterconsensus.consensus.types import Entry, EntryKind
 from clusterconsensus.feature_levels import KINDS_LEVEL
 from clusterconsensus.machine.fields import encode_default, types_in
-from tests.runtime.helpers import Member, Recorder, changes, group, request, session
+from tests.runtime.helpers import BALLOT, Member, Recorder, group, request, session
 
 
 @dataclasses.dataclass(frozen=True)
@@ -182,6 +184,6 @@ def test_entry_gets_the_result_bytes_of_its_own_level(level, floors):
             return frozendict(floors=set(change))
 
     member = Member(Lift())
-    logged = msgspec.structs.replace(group(1, 1, request([8, 1])), level=level)
-    member.feed(session(1), changes(2, logged))
+    payload = encode_groups([group(1, 1, request([8, 1]))], level)
+    member.feed(session(1), Entry.make(2, BALLOT, EntryKind.CHANGES, 5.0, payload))
     assert member.outcomes == [[RESULT + msgspec.msgpack.encode({"floors": floors})]]
