@@ -86,7 +86,7 @@ class Shop(Machine, version=«1|2»):
     «|added: int = 0»
 
     def spoil(self) -> None:
-        self.name = None
+        self.name = range(1)
         «|self.added = 1»
 
     def repair(self) -> None:
@@ -293,7 +293,7 @@ def test_careless_edit_of_a_method_that_only_an_older_version_has_run_is_found(p
     ("parts", "path"),
     [
         (GIFT | {"place": PUT + "Order(«|gift=True»)"}, "orders['web1'].gift"),
-        ({"place": PUT + f"Order(«|fee=None if {NEW} else 0»)"}, "the next snapshot"),
+        ({"place": PUT + f"Order(«|fee=range(1) if {NEW} else 0»)"}, "the next snapshot"),
     ],
 )
 def test_harmful_value_that_a_later_call_deletes_is_found(project, parts, path):

@@ -51,6 +51,9 @@ class Shop(Machine):
         self.orders.append(Order(number))
 
     def spoil(self) -> None:
+        self.orders.append(Order(Order(0)))
+
+    def forget(self) -> None:
         self.orders.append(Order(None))
 
 

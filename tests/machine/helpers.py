@@ -85,7 +85,7 @@ class Bank(Machine):
             self.accounts[len(self.accounts) + 0.5] = Account(1.0)
 
     def spoil(self) -> None:
-        self.accounts[-1.0] = Account("none")
+        self.accounts[-1.0] = Account(1.0, [Account()])
 
     def stumble(self) -> None:
         self.notes, self.one, self.two = "kept", 1, 2

@@ -11,6 +11,8 @@ from clusterconsensus.machine.digests import sample
 from clusterconsensus.machine.digests.digest import TEXT_SLICE
 from clusterconsensus.machine.digests.sample import START, Sample
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
+from tests.machine.helpers import holding
+from tests.machine.test_links import Plain, family
 
 
 @dataclass
@@ -138,3 +140,13 @@ def test_long_text_fills_a_sample_and_is_digested_in_slices(shop, unit):
     taken = Sample(small, START)
     assert not taken.is_whole
     assert sum(1 for _ in taken.digest_steps()) >= 20
+
+
+def test_samples_pass_through_records_with_cycles(monkeypatch):
+    monkeypatch.setattr(sample, "SAMPLE_OBJECTS", 50)
+    machine = holding(dict[int, Plain], family(Plain, seed=0))
+    path = START
+    for _ in range(100):
+        if (path := Sample(machine, path).following) == START:
+            break
+    assert path == START

@@ -3,6 +3,7 @@
 import asyncio
 import io
 import threading
+from collections import defaultdict
 from datetime import datetime
 from enum import Enum
 from random import Random
@@ -179,13 +180,50 @@ def test_calls_wait_for_a_sliced_snapshot_and_are_applied_once(tmp_path):
             await bank.call(Bank.open, 1)
             await asyncio.gather(bank.snapshot(), *(bank.call(Bank.open, 1) for _ in range(98)))
             await bank.call(Bank.spoil)
-            with pytest.raises(SnapshotError, match="accounts does not match"):
+            with pytest.raises(SnapshotError, match="accounts holds a Account"):
                 await bank.snapshot()
             await members.stop("a")
             bank = await members.start("a", state=Bank())
             assert await bank.read(lambda state: len(state.accounts)) == 10_100
 
     run(main())
+
+
+class Auction(Machine):
+    leader: str = "ada"
+    wei: int = 10**18
+
+    def bid(self, leader: str | None, factor: int) -> None:
+        self.leader = leader
+        self.wei *= factor
+
+
+@pytest.mark.essential
+def test_member_saves_values_that_contradict_their_annotations_and_names_them(tmp_path):
+    async def main():
+        async with cluster(tmp_path, "a", state=Auction()) as members:
+            await members["a"].call(Auction.bid, None, 1_000)
+            await members["a"].snapshot()
+            assert members["a"].status().mismatched_attributes == ["leader", "wei"]
+            await members.stop("a")
+            auction = await members.start("a", state=Auction())
+            assert await auction.read(lambda state: (state.leader, state.wei)) == (None, 10**21)
+            assert auction.status().mismatched_attributes == ["leader", "wei"]
+            await auction.call(Auction.bid, "bob", 0)
+            await auction.snapshot()
+            assert auction.status().mismatched_attributes == []
+
+    run(main())
+
+
+def branch():
+    return defaultdict(branch)
+
+
+def test_factory_that_makes_its_own_kind_is_refused_in_one_sentence():
+    with pytest.raises(TypeError, match="factory cannot be saved") as caught:
+        holding(defaultdict[str, Any], branch()).snapshot()
+    assert len(str(caught.value)) < 400
 
 
 def test_trial_snapshot_makes_its_chunks_in_another_thread(tmp_path):

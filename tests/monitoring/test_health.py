@@ -93,6 +93,12 @@ def test_full_slow_or_corrupt_disk_is_reported(master: Status) -> None:
     assert found[0] == ("warning", f"{name}: data corruption: a file")
 
 
+def test_attribute_that_contradicts_its_annotation_is_named(master: Status) -> None:
+    [(level, text)] = told(master, mismatched_attributes=["leader", "wei"])
+    assert level == "warning"
+    assert "contradict the annotations of leader, wei" in text
+
+
 def test_failing_snapshots_are_reported_as_error(master: Status) -> None:
     text = f"{master.member.id}: no snapshot can be taken, and its log grows: no space"
     assert told(master, snapshot_trouble="no space") == [("error", text)]
@@ -217,6 +223,7 @@ STEP = re.compile(
         {"out_of_files": True},
         {"sync_seconds": 5.0},
         {"snapshot_trouble": "no space"},
+        {"mismatched_attributes": ["leader"]},
         {"archive": {"is_too_small": 1}},
         {"store": {"quota_used_percent": 90}},
         {"followers_seconds": {"b": 12.0}},

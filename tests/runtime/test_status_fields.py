@@ -33,6 +33,7 @@ SOURCES = {
     "divergences": "driver.repairer.divergences",
     "repairs": "driver.repairer.repairs",
     "snapshot_trouble": "driver.snapshots.snapshotter.trouble",
+    "mismatched_attributes": "driver.snapshots.snapshotter.mismatched_attributes",
     "rival": "driver.quorum_monitor.rivals.trouble",
 }
 """The fields that are copies. On a healthy member many are equal, which would hide a mistake."""

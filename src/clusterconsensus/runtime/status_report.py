@@ -103,6 +103,7 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         journal=parts.journal.statistics(),
         store=hooks_of(applier.state).usage(),
         snapshot_trouble=snapshots.snapshotter.trouble,
+        mismatched_attributes=snapshots.snapshotter.mismatched_attributes,
         rival=driver.quorum_monitor.rivals.trouble,
         obstacle=""
         if driver.error is not None

@@ -71,10 +71,13 @@ def _seen_by_code(annotation: Any) -> tuple[Any, ...]:
     return get_args(annotation)[:1] if shape in (Shape.SET, Shape.MAPPING) else ()
 
 
-def is_recursive(cls: type) -> bool:
-    """Return whether a record can refer to another one of its class."""
+def _is_recursive(cls: type) -> bool:
     inner = types_in(*(field.annotation for field in record_fields(cls) or ()))
     return any(each is cls for each in inner)
+
+
+is_recursive: Callable[[type], bool] = lru_cache(maxsize=1024)(_is_recursive)
+"""Return whether a class is a record that can refer to another one of its class."""
 
 
 @lru_cache(maxsize=1024)

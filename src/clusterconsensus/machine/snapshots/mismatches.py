@@ -22,6 +22,17 @@ from clusterconsensus.codec.records import force_setattr, is_model, is_named_tup
 from clusterconsensus.machine.fields import default_value, record_fields
 from clusterconsensus.machine.snapshots.slots import Record, without_qualifier
 
+REJECTIONS = (
+    msgspec.ValidationError,
+    ValueError,
+    TypeError,
+    AttributeError,
+    ArithmeticError,
+    LookupError,
+    AssertionError,
+)
+"""What a decoder, a hook or a validator raises for a mismatch. A lack of memory is not one."""
+
 
 class TolerantDecoder:
     """The conversion of one attribute's plain data, which keeps and counts the mismatches.
@@ -49,7 +60,7 @@ class TolerantDecoder:
     def _value(self, plain: Any, annotation: Any) -> Any:
         try:
             return self._strict(plain, annotation)
-        except (ValueError, TypeError, AttributeError, msgspec.ValidationError) as error:
+        except REJECTIONS as error:
             counted = self.counts.total()
             try:
                 value = self._from_parts(plain, annotation)
@@ -118,13 +129,13 @@ class TolerantDecoder:
             value = values[field.name] if field.name in values else default_value(cls, field)
             force_setattr(record, field.name, value)
         for hook in ("__post_init__", "__attrs_post_init__"):
-            with suppress(Exception):  # it may set further attributes, or reject the mismatch
+            with suppress(*REJECTIONS):  # it may set further attributes, or reject the mismatch
                 getattr(record, hook)()
         return record
 
     def _field(self, plain: Any, cls: type, name: str, annotation: Any) -> Any:
         if is_model(cls):
-            with suppress(Exception):  # validators may raise anything
+            with suppress(*REJECTIONS):
                 return _validator(cls, name)(plain, by_alias=False, by_name=True)
         return self._value(plain, without_qualifier(annotation))
 

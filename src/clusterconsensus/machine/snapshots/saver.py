@@ -17,7 +17,7 @@ from clusterconsensus.machine.snapshots.links import (
 )
 from clusterconsensus.machine.snapshots.loader import decode_at_level_10
 from clusterconsensus.machine.snapshots.metadata import Metadata, Schema, rows_key
-from clusterconsensus.machine.snapshots.mismatches import TolerantDecoder
+from clusterconsensus.machine.snapshots.mismatches import REJECTIONS, TolerantDecoder
 
 type Decode = Callable[[bytes, Any], Any]
 
@@ -144,5 +144,5 @@ def _decode_tolerantly(
 ) -> Any:
     try:
         return decode(data, annotation)
-    except Exception:  # validators may raise anything
+    except REJECTIONS:
         return tolerant.convert(decode_plain(data), annotation, has_records=False)
