@@ -27,6 +27,7 @@ from clusterconsensus.consensus.messages import (
     Message,
     OpenClientSession,
     OpenSession,
+    OutOfMemory,
     Prepare,
     Probe,
     ProbeReply,
@@ -125,6 +126,7 @@ EXAMPLES: list[Message] = [
     StateMatched(BALLOT, 41, 83, 2**48),
     CheckCalls(8, b"\x91\xc4\x03x=1", b"\x80"),
     CallsChecked(8, (0, 2), ("no method 'x'",)),
+    OutOfMemory(41, 2),
 ]
 EARLIER: dict[str, Message] = {
     "Promise of 6": Promise(BALLOT, Refusal.NONE, BALLOT, LAST, (ENTRY,), True),

@@ -24,6 +24,7 @@ from clusterconsensus.consensus.messages import (
     Message,
     OpenClientSession,
     OpenSession,
+    OutOfMemory,
     Prepare,
     Probe,
     ProbeReply,
@@ -225,6 +226,8 @@ def _describe_care(message: Message) -> str:
             return f"TransferMaster {message.ballot} up to {message.last_seq}"
         case CompareState() | StateMatched():
             return f"{type(message).__name__} {message.ballot} at {message.seq}"
+        case OutOfMemory():
+            return f"OutOfMemory at {message.seq}"
         case OpenSession() | FormAsk() | Identify():
             return type(message).__name__
         case Identity() | RecoverAsk() | StateReport() | CheckCalls() | CallsChecked():

@@ -165,7 +165,7 @@ class Header(_message.Message):
     def __init__(self, version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., source_id: _Optional[str] = ..., source_disk: _Optional[str] = ..., source_address: _Optional[str] = ..., to_id: _Optional[str] = ..., to_disk: _Optional[str] = ...) -> None: ...
 
 class Message(_message.Message):
-    __slots__ = ("probe", "probe_reply", "prepare", "promise", "promise_pull", "promise_part", "accept", "accepted", "reject", "submit", "submit_reply", "open_session", "session_opened", "read_ask", "read_tell", "add_member", "membership_reply", "identify", "identity", "quarantine", "start_participation", "snapshot_ack", "recover_ask", "recover_tell", "transfer_master", "change_member", "join_ask", "regressed", "open_client_session", "close_session", "form_ask", "form_tell", "compare_state", "state_report", "state_matched", "check_calls", "calls_checked")
+    __slots__ = ("probe", "probe_reply", "prepare", "promise", "promise_pull", "promise_part", "accept", "accepted", "reject", "submit", "submit_reply", "open_session", "session_opened", "read_ask", "read_tell", "add_member", "membership_reply", "identify", "identity", "quarantine", "start_participation", "snapshot_ack", "recover_ask", "recover_tell", "transfer_master", "change_member", "join_ask", "regressed", "open_client_session", "close_session", "form_ask", "form_tell", "compare_state", "state_report", "state_matched", "check_calls", "calls_checked", "out_of_memory")
     PROBE_FIELD_NUMBER: _ClassVar[int]
     PROBE_REPLY_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
@@ -203,6 +203,7 @@ class Message(_message.Message):
     STATE_MATCHED_FIELD_NUMBER: _ClassVar[int]
     CHECK_CALLS_FIELD_NUMBER: _ClassVar[int]
     CALLS_CHECKED_FIELD_NUMBER: _ClassVar[int]
+    OUT_OF_MEMORY_FIELD_NUMBER: _ClassVar[int]
     probe: Probe
     probe_reply: ProbeReply
     prepare: Prepare
@@ -240,7 +241,8 @@ class Message(_message.Message):
     state_matched: StateMatched
     check_calls: CheckCalls
     calls_checked: CallsChecked
-    def __init__(self, probe: _Optional[_Union[Probe, _Mapping]] = ..., probe_reply: _Optional[_Union[ProbeReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., promise_pull: _Optional[_Union[PromisePull, _Mapping]] = ..., promise_part: _Optional[_Union[PromisePart, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ..., submit: _Optional[_Union[Submit, _Mapping]] = ..., submit_reply: _Optional[_Union[SubmitReply, _Mapping]] = ..., open_session: _Optional[_Union[OpenSession, _Mapping]] = ..., session_opened: _Optional[_Union[SessionOpened, _Mapping]] = ..., read_ask: _Optional[_Union[ReadAsk, _Mapping]] = ..., read_tell: _Optional[_Union[ReadTell, _Mapping]] = ..., add_member: _Optional[_Union[AddMember, _Mapping]] = ..., membership_reply: _Optional[_Union[MembershipReply, _Mapping]] = ..., identify: _Optional[_Union[Identify, _Mapping]] = ..., identity: _Optional[_Union[Identity, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., start_participation: _Optional[_Union[StartParticipation, _Mapping]] = ..., snapshot_ack: _Optional[_Union[SnapshotAck, _Mapping]] = ..., recover_ask: _Optional[_Union[RecoverAsk, _Mapping]] = ..., recover_tell: _Optional[_Union[RecoverTell, _Mapping]] = ..., transfer_master: _Optional[_Union[TransferMaster, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., join_ask: _Optional[_Union[JoinAsk, _Mapping]] = ..., regressed: _Optional[_Union[Regressed, _Mapping]] = ..., open_client_session: _Optional[_Union[OpenClientSession, _Mapping]] = ..., close_session: _Optional[_Union[CloseSession, _Mapping]] = ..., form_ask: _Optional[_Union[FormAsk, _Mapping]] = ..., form_tell: _Optional[_Union[FormTell, _Mapping]] = ..., compare_state: _Optional[_Union[CompareState, _Mapping]] = ..., state_report: _Optional[_Union[StateReport, _Mapping]] = ..., state_matched: _Optional[_Union[StateMatched, _Mapping]] = ..., check_calls: _Optional[_Union[CheckCalls, _Mapping]] = ..., calls_checked: _Optional[_Union[CallsChecked, _Mapping]] = ...) -> None: ...
+    out_of_memory: OutOfMemory
+    def __init__(self, probe: _Optional[_Union[Probe, _Mapping]] = ..., probe_reply: _Optional[_Union[ProbeReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., promise_pull: _Optional[_Union[PromisePull, _Mapping]] = ..., promise_part: _Optional[_Union[PromisePart, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ..., submit: _Optional[_Union[Submit, _Mapping]] = ..., submit_reply: _Optional[_Union[SubmitReply, _Mapping]] = ..., open_session: _Optional[_Union[OpenSession, _Mapping]] = ..., session_opened: _Optional[_Union[SessionOpened, _Mapping]] = ..., read_ask: _Optional[_Union[ReadAsk, _Mapping]] = ..., read_tell: _Optional[_Union[ReadTell, _Mapping]] = ..., add_member: _Optional[_Union[AddMember, _Mapping]] = ..., membership_reply: _Optional[_Union[MembershipReply, _Mapping]] = ..., identify: _Optional[_Union[Identify, _Mapping]] = ..., identity: _Optional[_Union[Identity, _Mapping]] = ..., quarantine: _Optional[_Union[Quarantine, _Mapping]] = ..., start_participation: _Optional[_Union[StartParticipation, _Mapping]] = ..., snapshot_ack: _Optional[_Union[SnapshotAck, _Mapping]] = ..., recover_ask: _Optional[_Union[RecoverAsk, _Mapping]] = ..., recover_tell: _Optional[_Union[RecoverTell, _Mapping]] = ..., transfer_master: _Optional[_Union[TransferMaster, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., join_ask: _Optional[_Union[JoinAsk, _Mapping]] = ..., regressed: _Optional[_Union[Regressed, _Mapping]] = ..., open_client_session: _Optional[_Union[OpenClientSession, _Mapping]] = ..., close_session: _Optional[_Union[CloseSession, _Mapping]] = ..., form_ask: _Optional[_Union[FormAsk, _Mapping]] = ..., form_tell: _Optional[_Union[FormTell, _Mapping]] = ..., compare_state: _Optional[_Union[CompareState, _Mapping]] = ..., state_report: _Optional[_Union[StateReport, _Mapping]] = ..., state_matched: _Optional[_Union[StateMatched, _Mapping]] = ..., check_calls: _Optional[_Union[CheckCalls, _Mapping]] = ..., calls_checked: _Optional[_Union[CallsChecked, _Mapping]] = ..., out_of_memory: _Optional[_Union[OutOfMemory, _Mapping]] = ...) -> None: ...
 
 class Ballot(_message.Message):
     __slots__ = ("instance", "owner")
@@ -801,3 +803,11 @@ class CallsChecked(_message.Message):
     rejected: _containers.RepeatedScalarFieldContainer[int]
     reasons: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, number: _Optional[int] = ..., rejected: _Optional[_Iterable[int]] = ..., reasons: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class OutOfMemory(_message.Message):
+    __slots__ = ("seq", "index")
+    SEQ_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    seq: int
+    index: int
+    def __init__(self, seq: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
