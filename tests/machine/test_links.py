@@ -55,6 +55,12 @@ class Model(pydantic.BaseModel):
     children: list[Model] = []
 
 
+class Bounded(pydantic.BaseModel):
+    amount: float = pydantic.Field(0, ge=0)
+    parent: Bounded | None = None
+    children: list[Bounded] = pydantic.Field([], max_length=100)
+
+
 @dataclass(eq=False)
 class Hooked:
     amount: float = 0
@@ -74,7 +80,7 @@ class Order:
     account: Account
 
 
-LINKABLE = [Plain, Sealed, Packed, Defined, Model]
+LINKABLE = [Plain, Sealed, Packed, Defined, Model, Bounded]
 
 
 def thread(kind, count):

@@ -23,6 +23,7 @@ from clusterconsensus.codec.kinds import ABSTRACT, LEAVES, MAPPINGS, SEQUENCES, 
 from clusterconsensus.codec.records import column_of, field_names, force_setattr, is_attrs, is_model
 from clusterconsensus.machine.fields import record_fields, record_types_in, types_in
 from clusterconsensus.machine.snapshots.metadata import Schema
+from clusterconsensus.machine.snapshots.passive_models import is_passive_model
 from clusterconsensus.machine.snapshots.shapes import has_code, is_passive_record
 
 STEP_OBJECTS = 2_000
@@ -64,11 +65,16 @@ def _seen_by_code(annotation: Any) -> tuple[Any, ...]:
         return ()
     shape = kind_of(ABSTRACT.get(cls, cls)).shape
     if has_fields(cls):
-        is_passive = not has_code(cls) if is_attrs(cls) else is_passive_record(cls)
-        may_run_code = shape is Shape.RECORD and not is_passive
+        may_run_code = shape is Shape.RECORD and _may_run_code(cls)
         is_generic = bool(getattr(cls, "__parameters__", ()))
         return (annotation,) if may_run_code or is_generic else ()
     return get_args(annotation)[:1] if shape in (Shape.SET, Shape.MAPPING) else ()
+
+
+def _may_run_code(cls: type) -> bool:
+    if is_model(cls):
+        return not is_passive_model(cls, allows_constraints=True)
+    return has_code(cls) if is_attrs(cls) else not is_passive_record(cls)
 
 
 def _is_recursive(cls: type) -> bool:
