@@ -90,7 +90,7 @@ def test_records_that_have_changed_places_are_noticed():
 def test_types_in_further_records_are_found_without_a_call_for_each(monkeypatch):
     seen = []
     parts_of = nesting.parts_of
-    monkeypatch.setattr(nesting, "parts_of", lambda part: seen.append(part) or parts_of(part))
+    monkeypatch.setattr(nesting, "parts_of", lambda *given: seen.append(given) or parts_of(*given))
     assert nesting.kinds_in([*[Box(None)] * 50, Box(Line(1))]) == {Box, Line}
     assert len(seen) == 2
 

@@ -10,6 +10,7 @@ import attrs
 import msgspec
 import pydantic
 import pytest
+import typing_extensions
 
 from clusterconsensus import Machine, query
 from clusterconsensus.codec.models import encode_canonical
@@ -46,6 +47,7 @@ FAMILIES = {
     "model": family(same, pydantic.BaseModel),
     "open model": family(same, pydantic.BaseModel, extra="allow"),
     "TypedDict": family(same, TypedDict),
+    "backported TypedDict": family(same, typing_extensions.TypedDict),
 }
 User, STORED = FAMILIES["dataclass"]
 
@@ -162,6 +164,14 @@ def test_exact_result_is_not_copied_even_with_cycles():
     root.links += [Node(root.owner, [root]) for _ in range(100)]
     site = returning(Node, root)
     assert bind_query(site, ["get", [], {}])(site) is root
+
+
+def test_subclass_is_found_after_exact_results():
+    users = [User("bob")]
+    site = returning(list[User], users)
+    assert all(b"bob" in data for data in sent_by(site))
+    users.append(STORED)
+    assert not any(SECRET.encode() in data for data in sent_by(site))
 
 
 def test_iterator_arrives_with_its_records():

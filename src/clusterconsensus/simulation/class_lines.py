@@ -47,7 +47,7 @@ class _Handler(ParticipantClientHandler):
             self._cluster.on_relay(self._machine)
         return self._unpack(packed)
 
-    def _unpack(self, packed: list[Any]) -> list[Any]:
+    def _unpack(self, packed: list[Any], *, keeps_large_encoded: bool = False) -> list[Any]:
         _, operation, text = msgspec.msgpack.decode(msgspec.convert(packed[0], bytes))
         self._participant.state.call(operation)
         return [msgspec.json.decode(text)]

@@ -59,11 +59,12 @@ class Place:
 
     def narrow(self, value: Any) -> Any:
         """Return a result with only the annotated fields. The value itself is not modified."""
-        return (
-            self.narrowed(value)
-            if type(value) not in self._unchanged and self._differs(value)
-            else value
-        )
+        if type(value) in self._unchanged:
+            return value
+        rule = self._rules.get(list) if type(value) is list else None
+        if type(rule) is _Items and rule.items and rule.items._unchanged >= set(map(type, value)):
+            return value  # a shortcut for the usual list of records
+        return self.narrowed(value) if self._differs(value) else value
 
     def narrowed(self, value: Any) -> Any:
         """Return a copy of a value at this place, with only the annotated fields."""
