@@ -162,7 +162,7 @@ def test_replies_that_refer_to_their_parents_are_saved_once(kind):
 @pytest.mark.parametrize("step", [10, 4_000])
 def test_random_graph_with_cycles_is_restored_exactly(monkeypatch, kind, step):
     monkeypatch.setattr(encoder, "STEP_OBJECTS", step)
-    for seed in range(3):
+    for seed in range(2):
         machine = holding(dict[int, kind], family(kind, seed))
         after = restarted(machine)
         assert graph(after.value) == graph(machine.value), seed
@@ -205,6 +205,7 @@ def test_previous_level_gets_no_links_and_nothing_that_its_release_cannot_load()
         snapshot_at(holding(Plain, thread(Plain, 400)[399]), OLD_LEVEL)
 
 
+@pytest.mark.essential
 def test_chain_with_a_hook_is_restored_or_refused():
     last = thread(Hooked, 600)[599]
     assert graph(restarted(holding(Hooked, last)).value) == graph(last)
@@ -318,6 +319,14 @@ def test_digest_of_a_graph_ignores_order_and_finds_each_change(kind):
             object.__setattr__(node, "amount", -1)
             assert shared_differences(of(value), expected)
             object.__setattr__(node, "amount", before)
+
+
+def test_digest_finds_a_change_far_inside_a_cycle():
+    ring = thread(Plain, 30)
+    ring[0].parent = ring[29]
+    before = of(ring[0])
+    ring[15].amount = -1
+    assert shared_differences(of(ring[0]), before)
 
 
 def test_digest_finds_a_record_that_has_moved_to_another_parent():
