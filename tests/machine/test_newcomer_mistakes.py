@@ -405,7 +405,7 @@ MISTAKES = [
     ),
     row(
         "plain object as an argument",
-        refused("type Plain", RECORDS),
+        Raises(SettingsError, "'item' of Shop.run has an unsupported type: Plain", "a dataclass"),
         act=lambda app: calls(app.program.Plain())(app),
         header="def run(self, item: Plain)",
     ),
