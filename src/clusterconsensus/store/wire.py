@@ -1,8 +1,8 @@
 """The binary responses of a store, and the requests of its watch stream.
 
 A response is a sequence of frames: a 4-byte length and a MessagePack struct. Large results span
-many frames, so that neither side blocks its event loop. Requests stay JSON, which members of every
-version accept.
+many frames, so that neither side blocks its event loop. Requests are JSON, apart from their
+large values; see ``transport.attachments``.
 """
 
 from __future__ import annotations

@@ -1,0 +1,108 @@
+"""Large values of a submit travel beside its JSON."""
+
+import random
+
+import msgspec
+import pytest
+
+from clusterconsensus import InvalidChangeError, OutcomeUnknownError, calls
+from clusterconsensus.client import failover
+from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
+from clusterconsensus.store import Put
+from clusterconsensus.transport import attachments
+from clusterconsensus.transport.client_protocol import respond
+from clusterconsensus.transport.responder import BadRequestError, Caller
+from tests.store.client.rig import simulate
+
+VALUE = random.Random(1).randbytes(100_000)
+
+
+async def recording_client(rig):
+    [store] = await rig.cluster("a")
+    client, bodies = await rig.client("a"), []
+    await client.put("k", "v")
+    client.fault = lambda exchange: bodies.append(exchange.body)
+    return client, store, bodies
+
+
+@pytest.mark.essential
+def test_large_values_are_sent_as_they_are_at_any_depth():
+    async def main(rig):
+        client, store, bodies = await recording_client(rig)
+        await client.put("a", VALUE)
+        await client.transaction([], [Put(b"b", VALUE[::-1]), Put(b"c", b""), Put(b"d", VALUE)])
+        assert [body.count(VALUE) + body.count(VALUE[::-1]) for body in bodies] == [1, 2]
+        assert [await store.get(key) for key in "abcd"] == [VALUE, VALUE[::-1], b"", VALUE]
+
+    simulate(main)
+
+
+@pytest.mark.slow
+def test_submit_to_an_older_cluster_is_json_and_may_be_retried_with_attachments(monkeypatch):
+    async def main(rig):
+        client, store, bodies = await recording_client(rig)
+        recording = client.fault
+        client.fault = lambda exchange: recording(exchange) or "unanswered"
+        with monkeypatch.context() as patch:
+            patch.setattr(failover, "ATTACHMENTS_LEVEL", failover.ATTACHMENTS_LEVEL + 100)
+            with pytest.raises(OutcomeUnknownError) as raised:
+                await client.put("a", VALUE, timeout=0.5)
+        assert msgspec.json.decode(bodies[0], type=calls.Submit)
+        client.fault = recording
+        await client.retry(raised.value)
+        assert VALUE in bodies[-1]
+        entry = await store.entry("a")
+        assert (entry.value, entry.version) == (VALUE, 1)
+
+    simulate(main)
+
+
+def test_only_packed_or_typed_changes_get_attachments():
+    assert attachments.encode(calls.Submit(changes=[VALUE])) is None
+    assert attachments.encode(calls.Submit(changes=[b"small"], packed=True)) is None
+    json, attached = attachments.split(
+        attachments.encode(sent := calls.Submit(changes=[VALUE], packed=True))
+    )
+    arrived = msgspec.json.decode(json, type=calls.Submit)
+    attachments.attach(arrived, attached)
+    assert arrived == sent
+
+
+@pytest.mark.parametrize("path", [[1], [-1, 2], [0], [0, 0], [0, 3], [0, 2, 0], [0, 1, 0]])
+def test_attachment_without_an_empty_place_is_refused(path):
+    call = calls.Submit(changes=[["put", "aw==", ""]])
+    with pytest.raises(BadRequestError, match="must replace an empty string"):
+        attachments.attach(call, [attachments.Attachment(path, b"v")])
+
+
+def test_corrupt_bodies_raise_only_bad_request():
+    rng = random.Random(1)
+    valid = msgspec.msgpack.encode([b"{}", [[[0, 2], b"value"], [[1], b"other"]]])
+    refused = 0
+    for _ in range(2000):
+        body = bytearray(valid)
+        body[rng.randrange(len(body))] = rng.randrange(256)
+        try:
+            _, attached = attachments.split(bytes(body))
+            attachments.attach(calls.Submit(changes=[["put", "", ""], ""]), attached)
+        except BadRequestError:
+            refused += 1
+    assert 0 < refused < 2000
+
+
+@pytest.mark.slow
+def test_body_with_attachments_is_limited():
+    async def main(rig):
+        [store] = await rig.cluster("a")
+        handler = ParticipantClientHandler(store.participant)
+        headers = {"content-type": attachments.MEDIA_TYPE}
+        many = [[[0], b""]] * (attachments.MAX_ATTACHMENTS + 1)
+        for endpoint, parts, error, text in (
+            ("submit", [b"[" * (calls.MAX_NESTED + 1), []], InvalidChangeError, "lists"),
+            ("submit", [b"{}", many], BadRequestError, str(attachments.MAX_ATTACHMENTS)),
+            ("read", [b"{}", many[:1]], BadRequestError, "in the changes"),
+        ):
+            with pytest.raises(error, match=text):
+                await respond(handler, endpoint, headers, msgspec.msgpack.encode(parts), Caller())
+
+    simulate(main)
