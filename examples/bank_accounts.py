@@ -12,7 +12,7 @@ from clusterconsensus import ApplyError, Machine, Participant, Table
 MEMBERS = {"a": "127.0.0.1:7001"}
 
 
-class Bank(Machine, atomic_since=1):
+class Bank(Machine):
     """The annotated attributes are the state, and each public method is a change."""
 
     balances: Table[str, int] = {"ann": 100}  # noqa: RUF012 (each instance gets a copy)

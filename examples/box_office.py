@@ -60,7 +60,7 @@ class Booking:
     expires: float | None  # None once it is paid
 
 
-class BoxOffice(Machine, atomic_since=1):
+class BoxOffice(Machine):
     seats: Table[int, Booking] = {}  # noqa: RUF012 (each instance gets its own copy)
 
     def hold(self, seat: int, customer: str, id: UUID, seconds: float) -> Booking:

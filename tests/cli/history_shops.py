@@ -6,6 +6,7 @@ import time
 from dataclasses import dataclass
 
 from clusterconsensus import DiskState, Machine, Refusal
+from tests.support.old_rule import OPT_OUT
 
 
 @dataclass
@@ -14,7 +15,7 @@ class Order:
     status: str = "open"
 
 
-class Shop(Machine):
+class Shop(Machine, **OPT_OUT):  # a test reads the history of a release
     orders: dict[int, Order] = {}  # noqa: RUF012
     notes: dict[str, str] = {}  # noqa: RUF012
     filler: list[int] = []  # noqa: RUF012
@@ -91,11 +92,11 @@ class LargeShop(Shop):
         self.filler = list(range(400_000))
 
 
-class Guests(Machine, version=2):
+class Guests(Machine, version=2, **OPT_OUT):
     count: int = 0
 
 
-class Notebook(Machine, version=2):
+class Notebook(Machine, version=2, **OPT_OUT):
     notes: dict[str, str] = {}  # noqa: RUF012
 
 

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from tests.machine.shops import order, shop
+from tests.machine.shops import IMPORTS, order, shop
 
 HELPERS = """
 def note(text, pod={edit.pod}):
@@ -60,10 +60,11 @@ CORRECT = {
 EDITS = CARELESS | CORRECT | {"outside the excerpt": Edit("self.sales['0'].fee += <1¦2>")}
 
 
-def editions(name, kind="dataclass"):
+def editions(name, kind="dataclass", imports=IMPORTS):
     """Return the class before and after an edit."""
     edit = EDITS[name]
     source = order(kind, "fee: int", f"currency: str = {edit.currency}", edit.field)
     source += HELPERS.format(edit=edit)
     more = METHODS.format(edit=edit)
-    return [shop(source, number, is_declared=edit.is_declared, more=more) for number in (1, 2)]
+    options = {"is_declared": edit.is_declared, "more": more, "imports": imports}
+    return [shop(source, number, **options) for number in (1, 2)]

@@ -7,11 +7,17 @@ expressions on its input, with any release.
 import json
 import pickle
 import sys
+from functools import partial
 from pathlib import Path
 
 from clusterconsensus import Participant, Settings, sync
+from tests.machine import shops as editable
 from tests.machine.edits import editions
-from tests.machine.shops import Shops, leaves, order, record, shop
+from tests.machine.shops import Shops, leaves, order, record
+from tests.support.old_rule import IMPORT_EDIT
+
+IMPORTS = editable.IMPORTS.replace(*IMPORT_EDIT)
+shop = partial(editable.shop, imports=IMPORTS)
 
 CURRENCY = "<pass¦currency: str = 'EUR'¦currency: str = 'USD'¦currency: str = 'GBP'>"
 ORDER = order("dataclass", CURRENCY)
@@ -73,7 +79,7 @@ def prepare(path):
 
 
 def serve(name, directory, members, number, edit=""):
-    kind = editions(edit)[int(number) - 1] if edit else shop(ORDER, int(number))
+    kind = editions(edit, imports=IMPORTS)[int(number) - 1] if edit else shop(ORDER, int(number))
     member = sync.Participant(
         cluster="shop",
         member=name,

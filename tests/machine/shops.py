@@ -65,11 +65,11 @@ def edition(source, number):
     return re.sub(r"<([^<>]*¦[^<>]*)>", lambda found: found[1].split("¦")[number - 1], source)
 
 
-def shop(source, number, *, is_declared=True, more=""):
+def shop(source, number, *, is_declared=True, more="", imports=IMPORTS):
     """Return the shop class of one ``edition`` of some source."""
     source += SHOP.format(version=number if is_declared else 1) + more
     module = sys.modules["editable_shop"] = ModuleType("editable_shop")
-    exec(IMPORTS + edition(source, number), vars(module))
+    exec(imports + edition(source, number), vars(module))
     return module.Shop
 
 

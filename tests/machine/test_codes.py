@@ -152,7 +152,7 @@ def test_codes_are_logged_until_the_log_and_all_later_snapshots_have_them():
     class Second(new.Shop, version=2):
         pass
 
-    class Custom(new.Shop):
+    class Custom(new.Shop, atomic_since=None):
         def snapshot(self):
             return b""
 

@@ -119,7 +119,7 @@ def test_state_checks_accept_a_class_that_uses_the_context():
     assert not findings.errors
 
 
-class Links(Machine):
+class Links(Machine, atomic_since=None):  # no undo could save a context
     links: list[tuple[str, float, Context]] = []  # noqa: RUF012
 
     def add(self) -> None:

@@ -203,7 +203,7 @@ def deque_or_none(annotation):
 
 
 def test_class_that_saves_itself_may_hold_a_plain_class():
-    class Own(Machine):
+    class Own(Machine, atomic_since=None):
         things: list[Handmade] = []  # noqa: RUF012
 
         def snapshot(self):

@@ -111,8 +111,13 @@ def test_assigning_unannotated_attribute_raises_type_error():
 
 
 def test_result_that_contradicts_its_annotation_is_an_error():
-    with pytest.raises(ApplyError, match="does not match its annotation"):
+    class Plain(Till, atomic_since=None):
+        pass
+
+    with pytest.raises(TypeError, match="does not match its annotation"):
         through(Till(), Till.lie)
+    with pytest.raises(ApplyError, match="does not match its annotation"):
+        through(Plain(), Till.lie)
 
 
 def test_attribute_requires_an_initial_value():

@@ -55,8 +55,11 @@ def test_result_takes_effect_once_and_only_for_the_pending_item():
     assert (post.unsent, post.sent) == ({}, ["first"])
 
 
-def test_item_is_removed_although_the_method_raises():
-    post = Post()
+def test_item_of_a_plain_class_is_removed_although_the_method_raises():
+    class PlainPost(Post, atomic_since=None):
+        pass
+
+    post = PlainPost()
     post.write("x", "text")
     with pytest.raises(KeyError):
         post.mailed("x", "text", "raise")

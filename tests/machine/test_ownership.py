@@ -59,7 +59,7 @@ class Base(Machine):
         heapq.heappush(self.due, day)
 
 
-class Till(Tagging, Base):
+class Till(Tagging, Base, atomic_since=None):  # it has a cached property
     sold: int = 0
     orders: list[Order] = [Order()]  # noqa: RUF012
     tags: set[str] = {"old"}  # noqa: RUF012
@@ -622,7 +622,7 @@ def test_guard_of_a_mixin_keeps_the_method_order(till, owner):
 
 
 def test_subclass_with_its_own_hooks_works_and_is_guarded():
-    class Custom(Till):
+    class Custom(Till, atomic_since=None):
         def __init__(self, sold):
             super().__init__()
             self.sold = sold
@@ -645,7 +645,7 @@ def test_subclass_with_its_own_hooks_works_and_is_guarded():
 
 FINGERPRINTED = """
 import functools
-from clusterconsensus import Machine
+from tests.support.old_rule import Machine
 from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 
 def logged(function):

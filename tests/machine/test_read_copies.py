@@ -118,7 +118,7 @@ def mutable_parts(root):
     return {key: part for key, part in found.items() if not isinstance(part, frozen)}
 
 
-class Shop(Machine):
+class Shop(Machine, atomic_since=None):
     grid: Grid | None = None
     value: Any = None
 

@@ -100,7 +100,7 @@ EXPECTED = [(type(error), str(error)) for error in ERRORS]
 NUMBERS = range(len(ERRORS))
 
 
-class Till(Machine):
+class Till(Machine, atomic_since=None):  # it counts the calls that it refuses
     calls: int = 0
 
     def sell(self, number: int) -> None:

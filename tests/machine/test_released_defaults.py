@@ -16,8 +16,8 @@ from tests.harness.commands import process_output
 from tests.harness.ports import free_ports
 from tests.harness.processes import PIPES, ROOT, Process
 from tests.harness.waiting import until
-from tests.machine.released_shops import EDITS, ORDER, RETYPED, SELL
-from tests.machine.shops import Shops, shop
+from tests.machine.released_shops import EDITS, ORDER, RETYPED, SELL, shop
+from tests.machine.shops import Shops
 from tests.support.patience import PATIENCE
 from tests.system.cluster_lifecycle.releases import unpacked
 

@@ -331,8 +331,10 @@ def test_every_kind_of_parameter_is_checked(args, named, path):
     [case for case in OTHER_CLASS if "Bonus" not in case[2] and "Refund" not in case[2]],
 )
 def test_result_of_another_class_is_an_error_from_level_5(annotation, value, text):
-    with pytest.raises(TypeError, match="was applied, but its result" + text):
+    with pytest.raises(TypeError, match="was undone, because its result" + text):
         receive(annotation, value)
+    with pytest.raises(TypeError, match="was applied, but its result" + text):
+        receive(annotation, value, atomic_since=None)
 
 
 def test_result_of_another_class_is_unchanged_below_level_5():

@@ -142,15 +142,19 @@ def test_former_initial_value_survives_the_removal_of_its_attribute():
     assert through_versions(*versions).value == 50
 
 
+class PlainBank(Bank, atomic_since=None):
+    pass
+
+
 def test_method_that_raised_leaves_only_what_a_restart_keeps():
-    bank = Bank()
+    bank = PlainBank()
     with pytest.raises(KeyError):
         bank.apply(["stumble", [], {}], Context(1, 0, 0.0, 1))
     assert vars(bank) == vars(restarted(bank)) == {**vars(Bank()), "notes": "kept"}
 
 
 def test_entries_of_level_3_keep_their_old_results():
-    bank, context = Bank(), Context(1, 0, 0.0, 1, level=3)
+    bank, context = PlainBank(), Context(1, 0, 0.0, 1, level=3)
     with pytest.raises(KeyError):
         bank.apply(["stumble", [], {}], context)
     with pytest.raises(TypeError, match="one is not annotated"):

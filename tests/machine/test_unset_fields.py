@@ -132,7 +132,7 @@ def test_commit_event_shows_only_the_callers_arguments():
 
 
 def test_class_with_its_own_apply_gets_only_the_callers_arguments(tmp_path):
-    class Own(People):
+    class Own(People, atomic_since=None):
         def apply(self, change, context):
             return list(change[2])
 

@@ -3,6 +3,8 @@
 import sys
 from types import ModuleType
 
+from tests.support.old_rule import IMPORT_EDIT
+
 SOURCE = """
 from dataclasses import dataclass
 from clusterconsensus import Machine
@@ -38,6 +40,11 @@ def version(*edits):
     module = sys.modules["shop_application"] = ModuleType("shop_application")
     exec(source, vars(module))
     return module
+
+
+def released_version(*edits):
+    """Return a ``version`` that can use the data of a release."""
+    return version(*IMPORT_EDIT, *edits)
 
 
 async def trade(shop, app):

@@ -182,7 +182,7 @@ def test_timer_is_reported_only_while_it_keeps_failing(fault, problem, monkeypat
 
 
 def test_periodic_timer_that_raises_in_every_call_is_reported_until_one_succeeds():
-    class Periodic(Alarm):
+    class Periodic(Alarm, atomic_since=None):
         @timer(when=Alarm.is_due)
         def ring(self) -> None:
             self.due_at = self.context.time + 0.35

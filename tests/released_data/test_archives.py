@@ -15,6 +15,7 @@ import pytest
 
 from clusterconsensus import Member, OutboxHandler, Participant, Settings
 from clusterconsensus.admin import Admin
+from clusterconsensus.errors import ReplayError
 from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.machine.base import codes_of
 from clusterconsensus.machine.codes import encode_tables, tables_of
@@ -238,6 +239,16 @@ def test_restored_backup_serves_all_data_and_continues(tmp_path, minor, kind):
     cluster = Recorded(minor, kind, tmp_path)
     cluster.addresses = restore_backup(cluster.folder, "n:1")
     cluster.world.run(cluster.use_and_restart(), until=600)
+
+
+@pytest.mark.parametrize("minor", [minor for minor, kind in CLUSTERS if kind == "class"])
+def test_class_that_declares_nothing_is_refused_without_a_repair(tmp_path, monkeypatch, minor):
+    undeclared = states.shop_class(minor, options={})
+    monkeypatch.setattr(states, "state_of", lambda *_: (undeclared(), None))
+    cluster = Recorded(minor, "class", tmp_path)
+    new = undeclared.__state_version__ + 1
+    with pytest.raises(ReplayError, match=f"cannot start in .*'version={new}, atomic_since={new}'"):
+        cluster.world.run(cluster.member("a")[0].__aenter__(), until=600)
 
 
 @pytest.mark.parametrize(("minor", "kind"), CLUSTERS)

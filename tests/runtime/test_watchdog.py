@@ -157,7 +157,7 @@ def test_idle_member_has_no_thread_and_a_call_works_without_one(tmp_path, report
 
 
 def test_memory_error_names_the_method_live_and_at_a_start(tmp_path, caplog):
-    class Printer(Machine):
+    class Printer(Machine, atomic_since=None):
         def paginate(self) -> None:
             bytearray(2**60)
 

@@ -37,16 +37,16 @@ def settle(rng):
 
 @pytest.mark.essential
 def test_rare_exception_after_a_change_is_an_error_that_names_the_keyword():
-    [finding] = check(meter(), settle, changes=200)
+    [finding] = check(meter(atomic_since=None), settle, changes=200)
     assert (finding.rule, finding.severity) == ("raising", "error")
     assert "KeyError" in finding.seen
     assert "atomic_since" in finding.advice
-    assert not check(meter(atomic_since=1), settle, changes=200).found
+    assert not check(meter(), settle, changes=200).found
 
 
 def test_refusal_after_a_change_and_some_invalid_calls_pass():
     calls = [["settle", ["search", 1], {}], ["settle", ["search", "x"], {}], ["log_in", [], {}]]
-    findings = check(meter(), lambda rng: rng.choice(calls))
+    findings = check(meter(atomic_since=None), lambda rng: rng.choice(calls))
     assert not findings.errors
     assert [each.severity for each in findings] == ["warning"]
 

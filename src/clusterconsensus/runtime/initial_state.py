@@ -160,6 +160,7 @@ class InitialState:
             self._data.install_content(content, "the member's initial state")
         except (DamagedError, SnapshotError, ReplayError) as error:
             raise ReplayError(f"{error}. {remedy}") from error
+        self._data.check_atomic(self._data.version, "the member's initial state")
 
     async def _save_new(self) -> None:
         try:

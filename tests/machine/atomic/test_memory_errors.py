@@ -33,7 +33,7 @@ def enough_memory():
     HOST.short.clear()
 
 
-class Plain(Machine):
+class Plain(Machine, atomic_since=None):
     events: int = 0
 
     def add(self, seats: int) -> int:

@@ -148,7 +148,8 @@ def test_serve_retries_the_items_and_replay_performs_none(uses_variable, termina
 
 
 def test_steps_find_a_lost_result_and_record_it_without_a_second_action(terminal):
-    source = example("outbox/class").replace(", atomic_since=1", "").replace("Table[", "dict[")
+    source = example("outbox/class").replace("Table[", "dict[")
+    source = source.replace("(Machine)", "(Machine, atomic_since=None)")
     assert RECORD in source
     deployed = source.replace(RECORD, BUG + RECORD)
     resume = textwrap.indent(example("lost-results/method"), "    ")

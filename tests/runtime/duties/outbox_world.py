@@ -24,7 +24,7 @@ class Charge:
     attempt: int = 1
 
 
-class Shop(Machine):
+class Shop(Machine, atomic_since=None):  # ``test_atomic_outboxes`` has the other kind
     unpaid: dict[str, Charge] = {}  # noqa: RUF012
     results: list[tuple[str, int, str]] = []  # noqa: RUF012
 

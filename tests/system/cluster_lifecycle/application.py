@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from clusterconsensus import ApplyError, ConsensusError, Participant, Settings
 from clusterconsensus.store import Compare, CompareResult, CompareTarget, Put, Range, Store
-from tests.machine.versions import summary, trade, version
+from tests.machine.versions import released_version, summary, trade
 from tests.support.patience import PATIENCE
 from tests.system.cluster_lifecycle.upgrade_member import say
 
@@ -75,7 +75,7 @@ class StoreApplication:
 
 class MachineApplication:
     def __init__(self, member, **options):
-        self.app = version()
+        self.app = released_version()
         self.participant = Participant(
             cluster="shop", member=member, state=self.app.Shop(), **options
         )
@@ -106,7 +106,7 @@ class DeployedApplication(MachineApplication):
     """The version with the given edits, whose payments return a receipt."""
 
     def __init__(self, member, edits, **options):
-        self.app = version(*edits)
+        self.app = released_version(*edits)
         self.participant = self.service = Participant(
             cluster="shop", member=member, state=self.app.Shop(), **options
         )

@@ -1,6 +1,6 @@
 """A member of a bank whose transfers have a bug, and which makes transfers until it is killed.
 
-It reads commands as lines of JSON, like ``upgrade_member``. The plain class runs on 0.16.0 too.
+It reads commands as lines of JSON, like ``upgrade_member``.
 """
 
 import asyncio

@@ -15,7 +15,8 @@ from decimal import Decimal
 from pydantic import AwareDatetime, BaseModel, FutureDatetime, field_validator
 
 import clusterconsensus
-from clusterconsensus import ApplyError, Machine, Participant
+from clusterconsensus import ApplyError, Participant
+from tests.support.old_rule import Machine
 from tests.system.cluster_lifecycle import application
 
 Refusal = getattr(clusterconsensus, "Refusal", Exception)

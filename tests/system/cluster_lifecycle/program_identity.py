@@ -9,7 +9,7 @@ from tests.support.patience import PATIENCE
 PROGRAM = """
 import dataclasses, datetime, decimal, enum, pathlib, typing, uuid
 import attrs, msgspec, pydantic
-from clusterconsensus import Machine
+from tests.support.old_rule import Machine
 from clusterconsensus.runtime.versions.replay.fingerprint import fingerprint
 from clusterconsensus.runtime.versions.replay.program import program_of
 

@@ -11,7 +11,7 @@ from tests.system.cluster_lifecycle import upgrade_member
 from tests.system.cluster_lifecycle.application import SETTINGS
 
 
-class Links(Machine):
+class Links(Machine, atomic_since=None):
     links: dict[str, int] = {}  # noqa: RUF012
 
     def add(self, value: int) -> str:

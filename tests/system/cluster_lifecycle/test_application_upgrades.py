@@ -6,7 +6,7 @@ import pytest
 
 from clusterconsensus import Participant, ReplayError
 from tests.machine.deploys import REQUIRED_FIELD, content
-from tests.machine.versions import version
+from tests.machine.versions import released_version
 from tests.system.cluster_lifecycle.children import SOURCE
 from tests.system.cluster_lifecycle.releases import PREVIOUS, ask, releases_from, run, unpacked
 
@@ -39,7 +39,7 @@ async def assert_changed_classes_are_refused(group):
     before = content(group.base)
     options = {"cluster": "shop", "member": "a", "members": group.addresses}
     for edits in (REQUIRED_FIELD, ("def pay", "def charge"), ("note:", "remark:")):
-        state = version(*edits).Shop()
+        state = released_version(*edits).Shop()
         with pytest.raises(ReplayError):
             await Participant(state=state, directory=group.directory("a"), **options).start()
     assert content(group.base) == before

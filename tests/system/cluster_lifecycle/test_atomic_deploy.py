@@ -53,3 +53,47 @@ def test_class_with_a_bug_adopts_the_keyword_and_keeps_its_books(tmp_path, tmp_p
         }
 
     run(tmp_path, "abc", unpacked(PREVIOUS.commit, tmp_path_factory), story, patience=3)
+
+
+def test_undeclared_class_is_declared_and_then_upgraded_with_rollbacks(tmp_path, tmp_path_factory):
+    async def deploy(group, name, source, *, is_atomic):
+        await group.kill(name)
+        group.sources[name] = source
+        group.arguments["is_atomic"] = is_atomic
+        await group.start(name)
+        await ask(group, name, "fail")
+
+    async def story(group):
+        group.program = "tests.system.cluster_lifecycle.bank_member"
+        group.arguments = {"members": group.addresses, "is_atomic": False}
+        group.sources = dict.fromkeys("abc", group.old)
+        await asyncio.gather(*map(group.start, "abc"))
+        await ask(group, "c", "fail")
+
+        with pytest.raises((ConnectionError, AssertionError)):
+            await deploy(group, "c", SOURCE, is_atomic=False)
+        assert "declare 'version=2, atomic_since=2'" in group.logs()
+        await deploy(group, "c", group.old, is_atomic=False)
+
+        for name, is_atomic in [("a", True), ("a", False), ("a", True), ("b", True), ("c", True)]:
+            await deploy(group, name, group.old, is_atomic=is_atomic)
+
+        async def is_in_force():
+            return (await ask(group, "a", "books"))["version"] == 2
+
+        await eventually(is_in_force)
+        total = (await ask(group, "a", "books"))["total"]
+        await deploy(group, "a", SOURCE, is_atomic=True)
+        await deploy(group, "b", SOURCE, is_atomic=True)
+        await ask(group, "b", "snapshot")
+        await deploy(group, "b", group.old, is_atomic=True)
+        for name in "bc":
+            await deploy(group, name, SOURCE, is_atomic=True)
+
+        for name in "abc":
+            await ask(group, name, "pause")
+        books = [await ask(group, name, "books") for name in "abc"]
+        assert len({each["text"] for each in books}) == 1
+        assert {(each["total"], each["divergences"]) for each in books} == {(total, 0)}
+
+    run(tmp_path, "abc", unpacked(PREVIOUS.commit, tmp_path_factory), story, patience=6)

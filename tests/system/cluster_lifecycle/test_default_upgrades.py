@@ -7,7 +7,7 @@ import pytest
 from clusterconsensus import Participant, ReplayError
 from clusterconsensus.feature_levels import OMITTED_CONSTANTS_LEVEL
 from tests.machine.deploys import NOTE
-from tests.machine.versions import version
+from tests.machine.versions import released_version
 from tests.system.cluster_lifecycle.children import SOURCE
 from tests.system.cluster_lifecycle.releases import (
     ALL_RELEASES,
@@ -46,7 +46,7 @@ async def start_released(group, edits):
 @pytest.mark.parametrize("release", [each for each in ALL_RELEASES if each.level >= 8])
 def test_released_log_keeps_its_defaults_in_a_changed_class(tmp_path, tmp_path_factory, release):
     async def reopen(group, *edits):
-        state = version(*REGIONS, "(Machine", "(Machine, version=2", *edits).Shop()
+        state = released_version(*REGIONS, "(Machine", "(Machine, version=2", *edits).Shop()
         options = {"cluster": "shop", "member": "a", "members": group.addresses}
         async with Participant(state=state, directory=group.directory("a"), **options) as shop:
             return await shop.read(

@@ -13,7 +13,7 @@ FACTORIES = """
 import dataclasses, functools, msgspec, os, pydantic, uuid
 from collections import defaultdict
 from datetime import UTC, datetime
-from clusterconsensus import Machine
+from tests.support.old_rule import Machine
 from clusterconsensus.runtime.versions.replay.program import program_of
 
 PREFIX = "order"

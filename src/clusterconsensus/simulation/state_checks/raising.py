@@ -36,7 +36,7 @@ def check_raising(trial: Trial, answers: list[Answer]) -> list[Finding]:
         return _check_undo(trial)
     advice = "Validate before modifying the state. Modifications made before an exception are kept"
     if is_machine:
-        advice += ", unless the class declares atomic_since, which undoes a call that raises."
+        advice += ", because the class is not atomic in this version: see atomic_since."
     else:
         advice += ", on every member."
     raising = [index for index, each in enumerate(answers) if each.raised and not each.is_invalid]

@@ -14,7 +14,7 @@ class Product:
     revenue: int = 0
 
 
-class Till(Machine):
+class Till(Machine, atomic_since=None):
     sold: int = 0
     products: dict[int, Product] = {}  # noqa: RUF012 - each instance gets a copy
 
