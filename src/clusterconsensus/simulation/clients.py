@@ -177,7 +177,7 @@ class Clients:
             client.unknown = (operation, error)
             if error.request is None or not retries:
                 raise
-            result = await client.ask_again(error, 2 * timeout_seconds)
+            result = await client.retry(error, timeout=2 * timeout_seconds)
             self.cluster.sometimes["unknown outcome learnt from outside"] += 1
             return result
 

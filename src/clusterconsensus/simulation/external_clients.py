@@ -16,7 +16,7 @@ from typing import Any
 
 from clusterconsensus.client import Client
 from clusterconsensus.client.connector import ConnectError, Connector, Response, ResponseLostError
-from clusterconsensus.errors import ApplyError, ConsensusError, OutcomeUnknownError
+from clusterconsensus.errors import ConsensusError, OutcomeUnknownError
 from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
 from clusterconsensus.simulation.checkers.history import Operation
@@ -193,13 +193,6 @@ class ExternalClient(Client):
     def choose_timeout(self, seconds: float, share: float) -> float:
         """Return a timeout that is ``seconds`` on average, given a random ``share`` below 1."""
         return seconds * (0.2 + 1.6 * share)
-
-    async def ask_again(self, error: OutcomeUnknownError, seconds: float) -> Any:
-        """Retry a change; returns or raises what ``State.apply`` did."""
-        [result] = await self.retry(error, timeout=seconds)
-        if isinstance(result, ApplyError):
-            raise result
-        return result
 
     def _make_connector(self, addresses: Sequence[str], cluster: str, tls: Tls | None) -> Connector:
         return self.line

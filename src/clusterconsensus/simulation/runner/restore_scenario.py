@@ -170,7 +170,7 @@ class RestoreScenario:
         checker, number = self._new.ghost, operation.number
         operation_asked.set(number)
         try:
-            result = await client.ask_again(error, self._new.settings.read_timeout_seconds)
+            result = await client.retry(error, timeout=self._new.settings.read_timeout_seconds)
         except ApplyError:
             checker.on_answer(number, None)
         except ConsensusError as found:
