@@ -7,7 +7,9 @@ import time
 
 import pytest
 
-from clusterconsensus import ConsensusError, OverloadedError, ReadFailedError, sync
+from clusterconsensus import ConsensusError, OverloadedError, Participant, ReadFailedError, sync
+from clusterconsensus.errors import DivergedError
+from clusterconsensus.etcd.errors import EtcdError
 from clusterconsensus.feature_levels import KEY_CLOCK_LEVEL
 from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.store.member import restart_gate
@@ -28,6 +30,7 @@ from clusterconsensus.store.model.operations import (
 )
 from clusterconsensus.store.model.validation import check
 from clusterconsensus.store.replicated.leases import Leases
+from tests.etcd.direct import Port
 from tests.store.client.rig import simulate
 from tests.store.lease_cluster import Cluster
 from tests.store.states import reloaded
@@ -224,6 +227,43 @@ async def test_clock_that_jumps_under_the_only_member_expires_nothing(rig):
     assert (await store.range()).count == 3
     await asyncio.sleep(11)
     assert (await store.range()).count == 0
+
+
+@pytest.mark.essential
+@simulated
+async def test_member_without_a_majority_serves_local_reads_of_keys_without_a_ttl(rig, monkeypatch):
+    store, _ = await rig.cluster("ab")
+    await store.put("config", "1")
+    await store.put("code", "", ttl=60)
+    await asyncio.sleep(5)
+    end_no_leases(monkeypatch)
+    (store,) = await restart(rig, 100, "a")
+    port = Port(store)
+    assert (await port("Range", key=b"config", serializable=True)).count == 1
+    with pytest.raises(EtcdError, match="no leader"):
+        await port("Range", key=b"code", serializable=True)
+    await rig.start("b", "ab")
+    await store.get("config")
+    await rig.stop("b")
+    await asyncio.sleep(5)
+    assert await store.get("config", consistency="local") is not None
+    with pytest.raises(ReadFailedError):
+        await store.get("code", consistency="local")
+
+
+@simulated
+async def test_gate_opens_after_a_start_in_quarantine(rig, monkeypatch):
+    async def read(participant, *arguments, **options):
+        raise DivergedError("the copy awaits a repair")
+
+    await rig.cluster("a")
+    await rig.stop("a")
+    with monkeypatch.context() as patch:
+        patch.setattr(Participant, "read", read)
+        await rig.start("a", "a")
+        await asyncio.sleep(5)
+    await asyncio.sleep(5)
+    assert not rig.stores["a"].state.may_have_expired_keys
 
 
 @pytest.mark.slow

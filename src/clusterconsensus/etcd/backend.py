@@ -18,7 +18,7 @@ from clusterconsensus.etcd.leader import LeaderMonitor
 from clusterconsensus.etcd.schema import messages
 from clusterconsensus.runtime.status import Status
 from clusterconsensus.store.local import StoreOnParticipant
-from clusterconsensus.store.member.restart_gate import ranges_read_by
+from clusterconsensus.store.member.restart_gate import may_have_ttl, ranges_read_by
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.errors import QuotaExceededError
 from clusterconsensus.store.model.operations import Change, Range, RangeResult, Result, Transaction
@@ -157,9 +157,10 @@ class Backend:
         ):
             with contextlib.suppress(EtcdError):  # the leader has just failed
                 await self.catch_up()
-        if request and self.state.may_have_expired_keys and self.state.leases.has_expiring_keys():
+        ranges = ranges_read_by([request]) if request and self.state.may_have_expired_keys else []
+        if ranges and may_have_ttl(self.state, ranges):
             # The store's own read deletes the keys that have expired during a stop.
-            counts = [replace(each, count_only=True) for each in ranges_read_by([request])]
+            counts = [replace(each, count_only=True) for each in ranges]
             await self._while_led(
                 self.store.ask_all(counts, timeout=self._timeout_seconds), NO_LEADER
             )

@@ -1,18 +1,23 @@
 """An outbox's method needs ``admin``, and a query needs ``read``, however a client submits it."""
 
+import json
 from base64 import b64encode
 
+import grpc
 import pytest
 
-from clusterconsensus import DeniedError, Machine, Table, calls, outbox, query, timer
+from clusterconsensus import DeniedError, Machine, Participant, Table, calls, outbox, query, timer
 from clusterconsensus.calls import Permission
 from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
 from clusterconsensus.transport import line_frames
+from clusterconsensus.transport.grpc import GrpcTransport, clients_pb2, clients_pb2_grpc
 from clusterconsensus.transport.responder import Caller
 from tests.client import line_helpers
 from tests.client.line_helpers import with_shops
 from tests.support.patience import PATIENCE, until
 from tests.system.fuzz.line import Recorder
+from tests.transport import helpers
+from tests.transport.certificates import names_of, write
 
 CHARGED = ["charged", ["order", 900, True], {}]
 PAYMENTS = ["payments", [], {}]
@@ -104,3 +109,32 @@ async def test_call_in_the_form_of_an_object_needs_the_permission_too(shops):
     shops.monkeypatch.setattr(line_helpers, "Shop", Shop)
     member = await shops.start()
     assert await is_denied(member, "json", {"payments": 0, "": 0, "a": 0}, "submit")
+
+
+@pytest.mark.slow
+def test_certificate_of_a_grpc_client_decides_which_methods_it_may_call(tmp_path):
+    own = helpers.member("a")
+
+    async def code_of(change, permissions):
+        names = [f"{each}.client.clusterconsensus.internal" for each in permissions.split()]
+        pem = write(tmp_path / permissions, names).pem()
+        credentials = grpc.ssl_channel_credentials(pem.authority, pem.key, pem.certificate)
+        options = [("grpc.ssl_target_name_override", names_of("a")[0])]
+        request = clients_pb2.SubmitRequest(cluster="shop", changes=[json.dumps(change)])
+        async with grpc.aio.secure_channel(own.address, credentials, options) as channel:
+            return await clients_pb2_grpc.ClientsStub(channel).Submit(request).code()
+
+    async def main():
+        transport = GrpcTransport(own.address, tls=write(tmp_path / "tls", names_of("a")))
+        async with Participant(
+            cluster="shop", member=own, state=Shop(), directory=tmp_path / "a", transport=transport
+        ) as member:
+            await member.init_master()
+            assert await code_of(BILL, "submit") is grpc.StatusCode.OK
+            assert await code_of(CHARGED, "submit read") is grpc.StatusCode.PERMISSION_DENIED
+            assert await code_of(PAYMENTS, "submit") is grpc.StatusCode.PERMISSION_DENIED
+            assert member.state.paid == {}
+            assert await code_of(CHARGED, "submit admin") is grpc.StatusCode.OK
+            assert member.state.paid == {"order": True}
+
+    helpers.run(main())

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from clusterconsensus.errors import ReadFailedError
 from clusterconsensus.participant import Participant
-from clusterconsensus.store.member.restart_gate import RestartGate
+from clusterconsensus.store.member.restart_gate import RestartGate, may_have_ttl
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.operations import Change, Range
 
@@ -57,7 +57,7 @@ class ReadPacer:
             must_wait = True
             if options.get("consistency") == "local":  # it needs the master only for such keys
                 must_wait = await participant.read(
-                    lambda _: state.leases.has_expiring_keys(), timeout=timeout, **options
+                    lambda _: may_have_ttl(state, ranges), timeout=timeout, **options
                 )
             if must_wait:
                 timeout = await self.restart_gate.before_read(ranges, timeout)

@@ -14,6 +14,7 @@ from typing import Any
 
 from clusterconsensus.errors import (
     ConsensusError,
+    DivergedError,
     NoMasterError,
     NotAppliedError,
     OutcomeUnknownError,
@@ -41,6 +42,7 @@ MAX_REVOKED_LEASES = 256
 """A request with more keys in its ranges, or with more expired ones, waits for the master."""
 
 POLL_SECONDS = 0.005
+RETRY_SECONDS = 0.1
 
 _BACKLOG = (
     "the request timed out while the store was deleting the keys that expired during its stop; "
@@ -68,6 +70,24 @@ def ranges_read_by(requests: Iterable[Change | Range]) -> list[Range]:
     return ranges
 
 
+def may_have_ttl(state: StoreState, ranges: Sequence[Range]) -> bool:
+    """Return whether some ranges may hold a key with a ``ttl``. Only a master knows its age."""
+    if not state.leases.has_expiring_keys():
+        return False
+    leases = _leases_in(state, ranges)
+    return leases is None or any(lease.kind is Kind.KEY for lease in leases)
+
+
+def _leases_in(state: StoreState, ranges: Sequence[Range]) -> Iterable[LeaseRecord] | None:
+    """Return the leases of the keys in some ranges; None if there are too many keys."""
+    keys = state.space.keys
+    in_ranges = chain.from_iterable(keys.values(*key_bounds(each)) for each in ranges)
+    entries = list(islice(in_ranges, MAX_EXAMINED_KEYS + 1))
+    if len(entries) > MAX_EXAMINED_KEYS:
+        return None
+    return (state.leases[kv.lease] for kv in entries if kv.lease)
+
+
 async def _wait_while(condition: Callable[[], bool]) -> None:
     while condition():  # noqa: ASYNC110 - changes, snapshots and elections can all end the wait
         await asyncio.sleep(POLL_SECONDS)
@@ -90,8 +110,11 @@ class RestartGate:
         with contextlib.suppress(ConsensusError):
             while self._state.may_have_expired_keys:
                 await self._participant.wait_for_master()
-                with contextlib.suppress(ReadFailedError):
+                try:
                     await self._participant.read(lambda _: None)
+                except (ReadFailedError, DivergedError):
+                    await asyncio.sleep(RETRY_SECONDS)
+                else:
                     await self._until_all_deleted()
 
     async def before_read(self, ranges: Sequence[Range], timeout: float | None) -> float:
@@ -158,12 +181,8 @@ class RestartGate:
 
     def _expired_in(self, ranges: Sequence[Range]) -> list[LeaseRecord] | None:
         """Return the leases of the expired keys in some ranges; None if there are too many."""
-        keys = self._state.space.keys
-        in_ranges = chain.from_iterable(keys.values(*key_bounds(each)) for each in ranges)
-        entries = list(islice(in_ranges, MAX_EXAMINED_KEYS + 1))
-        if len(entries) > MAX_EXAMINED_KEYS:
+        if (leases := _leases_in(self._state, ranges)) is None:
             return None
-        leases = (self._state.leases[kv.lease] for kv in entries if kv.lease)
         expired = list(islice(filter(self._has_expired, leases), MAX_REVOKED_LEASES + 1))
         return None if len(expired) > MAX_REVOKED_LEASES else expired
 
