@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from clusterconsensus.monitoring.job_health import job_findings
+from clusterconsensus.monitoring.job_health import JobHealth
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
 from tests.harness.processes import ROOT
 
@@ -95,5 +95,5 @@ async def problems(store, queue_names=True):
     registry.register(ParticipantCollector(member, queue_names=queue_names))
     for time in (0.0, 300.0):
         alerts.take(time, [generate_latest(registry).decode()])
-    found = await job_findings(member, member.status())
+    found = await JobHealth(member).findings(member.status())
     return sorted(name for name, _ in alerts.sent), [each.text for each in found]

@@ -5,7 +5,7 @@ from itertools import batched
 
 import pytest
 
-from clusterconsensus.monitoring import job_health
+from clusterconsensus.monitoring import job_health, queue_metrics
 from clusterconsensus.monitoring.job_health import REQUEUE, START_RUNNER
 from clusterconsensus.store.model.operations import Put
 from clusterconsensus.testing import TemporaryStore
@@ -98,4 +98,24 @@ def test_problems_beyond_the_first_queues_and_schedules_are_found(monkeypatch):
             assert "too many queues to check them all" in queues
             assert "too many schedules to check them all" in schedules
 
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("factor", "is_shared"), [(0, False), (1e9, True)])
+def test_viewers_share_a_long_scan_until_the_next_one_is_due(monkeypatch, factor, is_shared):
+    async def main():
+        async with TemporaryStore() as store:
+            await store.transaction([], [Put(b"queue/%d/entries/1" % n) for n in range(99)])
+            await store.put("queue/z/dead/1", "")
+            status = store.participant.status()
+            health = job_health.JobHealth(store.participant)
+            first, second = await asyncio.gather(health.findings(status), health.findings(status))
+            assert "dead letters" in first[0].text
+            assert (first is second) == is_shared
+            await store.delete("queue/z/dead/1")
+            assert await health.findings(status) == (first if is_shared else [])
+
+    monkeypatch.setattr(queue_metrics, "MAX_SCANNED", 1)
+    monkeypatch.setattr(job_health, "SCAN_SECONDS", PATIENCE)
+    monkeypatch.setattr(job_health, "SCAN_INTERVAL_FACTOR", factor)
     asyncio.run(main())

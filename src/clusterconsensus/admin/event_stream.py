@@ -22,12 +22,8 @@ from starlette.types import Receive, Scope, Send
 from clusterconsensus.admin.history import History, Row
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.health import Finding, findings
-from clusterconsensus.monitoring.job_health import job_findings
 from clusterconsensus.runtime.clients.client_handler import plain
 from clusterconsensus.transport.paths import KEEP_ALIVE_SECONDS
-
-SCAN_INTERVAL_FACTOR = 20
-"""The time between two scans of a store's jobs, as a multiple of the last one's duration."""
 
 Put = Callable[[bytes], Awaitable[None]]
 """Sends one encoded event to the client."""
@@ -103,8 +99,6 @@ async def _send_local_events(history: History, put: Put) -> None:
         )
         latest: object = None
         of_jobs: list[Finding] = []
-        clock = asyncio.get_running_loop().time
-        scan_at = clock()
         while True:
             try:
                 status = participant.status()
@@ -112,10 +106,8 @@ async def _send_local_events(history: History, put: Put) -> None:
                 await put(encode("silent", source, reason=str(error)))
             else:
                 row = latest if isinstance(latest, Row) else None
-                # A burst of events must not repeat the scan.
-                if (row or latest is None) and (began := clock()) >= scan_at:
-                    of_jobs = await job_findings(participant, status)
-                    scan_at = began + SCAN_INTERVAL_FACTOR * (clock() - began)
+                if row or latest is None:  # a burst of events must not repeat the scan
+                    of_jobs = await history.job_health.findings(status)
                 found = findings(status) + of_jobs
                 await put(encode("state", source, status=plain(status), findings=found, row=row))
             try:

@@ -18,6 +18,7 @@ import msgspec
 from clusterconsensus.admin.administered import AdministeredParticipant
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.event_text import Notice, notice
+from clusterconsensus.monitoring.job_health import JobHealth
 from clusterconsensus.runtime.status import CatchUp, SnapshotTaken, Status
 
 SAMPLE_SECONDS = 1.0
@@ -63,6 +64,7 @@ class History:
 
     def __init__(self, participant: AdministeredParticipant) -> None:
         self.participant = participant
+        self.job_health = JobHealth(participant)
         self.rows: deque[Row] = deque(maxlen=KEPT_ROWS)
         self.notices: deque[Notice] = deque(maxlen=KEPT_NOTICES)
         self._subscribers: list[asyncio.Queue[Row | Notice]] = []
