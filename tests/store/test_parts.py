@@ -51,6 +51,18 @@ async def test_names_that_reach_into_a_double_barrier_are_refused(cluster):
 
 
 @in_virtual_time
+async def test_barrier_does_not_end_the_round_that_has_its_key(cluster):
+    store = cluster.process()
+    barrier = store.barrier("db/ready")
+    async with store.double_barrier("db", 1, "a"):
+        began = await store.entry("barrier/db/ready")
+        for change in (barrier.lower, barrier.raise_):
+            with pytest.raises(ValueError, match="shares its key with a double barrier"):
+                await change()
+        assert await store.entry("barrier/db/ready") == began
+
+
+@in_virtual_time
 async def test_double_barrier_does_not_lower_the_barrier_that_has_its_key(cluster):
     store = cluster.process()
     await store.barrier("db/ready").raise_()
