@@ -82,6 +82,22 @@ def test_new_field_is_found_at_any_depth_and_in_a_plain_dict(store, annotate, wr
     assert_postponed(store, annotate(new), wrap(new(1, "HALF")), annotate(old))
 
 
+@pytest.mark.parametrize("is_task_first", [False, True])
+def test_new_field_is_found_in_a_class_that_a_model_names_before_it_exists(
+    store, monkeypatch, is_task_first
+):
+    def define(fields):
+        name = f"Line{len(fields)}"
+        cart = pydantic.create_model("Cart", __module__=__name__, lines=list[name])
+        if is_task_first:
+            version(store, cart)
+        monkeypatch.setitem(globals(), name, RECORDS["model"](fields))
+        return cart
+
+    old, new = define(OLD), define(NEW)
+    assert_postponed(store, new, {"lines": [{"id": 1, "coupon": "HALF"}]}, old)
+
+
 @pytest.mark.slow
 def test_field_of_another_member_of_a_union_does_not_count(store):
     gift = pydantic.create_model("Gift", kind=Literal["gift"], **NEW)

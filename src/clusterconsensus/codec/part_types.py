@@ -3,7 +3,8 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
+from itertools import chain, filterfalse
 from typing import Any, Literal, get_args
 
 from clusterconsensus.codec.annotations import alternatives, class_of, field_types, has_fields
@@ -15,7 +16,7 @@ UNDECLARED = sentinel("UNDECLARED")
 """The annotation of a part that decoding drops or rejects."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Form:
     """One of the alternatives of an annotation, with the annotations of its parts."""
 
@@ -33,6 +34,11 @@ class Form:
         """Whether it leaves the type open, like ``Any``."""
         return self.encoded_as is Shape.UNKNOWN
 
+    @cached_property
+    def fields_with_records(self) -> list[object]:
+        """The keys of those ``fields`` whose annotation ``has_records``."""
+        return [key for key, part in self.fields.items() if has_records(part)]
+
 
 def forms_of(annotation: Any) -> tuple[Form, ...]:
     """Return the alternatives of an annotation."""
@@ -43,18 +49,28 @@ def forms_of(annotation: Any) -> tuple[Form, ...]:
 
 
 def forms_in(annotation: Any, *, with_models: bool = True) -> Iterator[Form]:
-    """Yield the forms of an annotation and of its parts, at any depth."""
+    """Yield the forms of an annotation and of its parts, at any depth.
+
+    A declaration must omit pydantic models, because their fields may name later classes.
+    """
     found = [annotation]
     for current in found:  # the list grows
-        for form in forms_of(current):
+        wanted = [
+            each for each in alternatives(current) if with_models or not is_model(class_of(each))
+        ]
+        for form in chain.from_iterable(map(forms_of, wanted)):
             yield form
-            if with_models or not is_model(form.cls):
-                for part in (*form.fields.values(), form.keys, form.others):
-                    if part is not UNDECLARED and part not in found:
-                        found.append(part)
+            for part in (*form.fields.values(), form.keys, form.others):
+                if part is not UNDECLARED and part not in found:
+                    found.append(part)
 
 
-def annotated_parts(values: Iterable[Any], annotation: Any) -> Iterator[tuple[list[Any], Any]]:
+def has_records(annotation: Any) -> bool:
+    """Return whether an annotation has a class with fields, at any depth."""
+    return any(has_fields(form.cls) for form in forms_in(annotation))
+
+
+def annotated_parts(values: list[Any], annotation: Any) -> Iterator[tuple[list[Any], Any]]:
     """Yield the parts of some values in groups, each with its annotation, except ``EXACT`` ones.
 
     The group of ``UNDECLARED`` has the key or index of each such part instead. A value that has the
@@ -86,15 +102,23 @@ def annotated_parts(values: Iterable[Any], annotation: Any) -> Iterator[tuple[li
 def undeclared_keys(values: list[Any], annotation: Any) -> list[object]:
     """Return the keys in decoded JSON for which their records have no field."""
     found: list[object] = []
-    for parts, part_type in annotated_parts(values, annotation):
-        found += parts if part_type is UNDECLARED else undeclared_keys(parts, part_type)
+    for form, group in _by_form(values, forms_of(annotation)):
+        for key in form.fields_with_records:
+            found += undeclared_keys([each[key] for each in group if key in each], form.fields[key])
+        if form.others is UNDECLARED:
+            found += filterfalse(form.fields.__contains__, chain.from_iterable(group))
+        elif not form.fields:  # the further parts of a model are untyped
+            parts = [part for each in group for part in each.values()]
+            found += undeclared_keys(parts, form.others)
     return found
 
 
 def _by_form(
-    values: Iterable[Any], forms: tuple[Form, ...]
+    values: list[Any], forms: tuple[Form, ...]
 ) -> Iterable[tuple[Form, list[Mapping[Any, object]]]]:
     """Group values by the alternative that decodes them, each as its parts by key or index."""
+    if len(forms) == 1 and forms[0].encoded_as is Shape.MAPPING and {*map(type, values)} == {dict}:
+        return [(forms[0], values)]
     fitting: dict[type, tuple[Shape, list[Form]]] = {}
     groups: dict[int, tuple[Form, list[Mapping[Any, object]]]] = {}
     for value in values:
@@ -143,7 +167,7 @@ def _forms(annotation: Any) -> tuple[Form, ...]:
     forms: list[Form] = []
     for each in alternatives(annotation):
         if is_root_model(class_of(each)):
-            forms += forms_of(field_types(each)["root"])
+            forms += forms_of(_field_types(each)["root"])
         else:
             forms.append(_record_form(each) if has_fields(class_of(each)) else _other_form(each))
     return tuple(forms)
@@ -155,7 +179,7 @@ _cached_forms = lru_cache(maxsize=1024)(_forms)
 def _record_form(annotation: Any) -> Form:
     """Describe a record, a ``TypedDict`` or a named tuple."""
     cls = class_of(annotation)
-    types = field_types(annotation)
+    types = _field_types(annotation)
     fields: dict[object, Any] = {key: Literal[tag] for key, tag in tag_of(cls).items()}
     fields.update(zip(getattr(cls, "__struct_encode_fields__", types), types.values(), strict=True))
     if kind_of(cls).shape is Shape.SEQUENCE or is_array_like(cls):
@@ -167,6 +191,15 @@ def _record_form(annotation: Any) -> Form:
             fields.setdefault(path[0], types[name] if len(path) == 1 else Any)
     keeps_extra = cls.model_config.get("extra") == "allow"
     return Form(cls, Shape.MAPPING, fields, others=Any if keeps_extra else UNDECLARED)
+
+
+def _field_types(annotation: Any) -> dict[str, Any]:
+    """Like ``field_types``, but also resolve the forward references of a model that is unused."""
+    cls = class_of(annotation)
+    if not is_model(cls):
+        return field_types(annotation)
+    cls.model_rebuild(raise_errors=False)
+    return {name: info.annotation for name, info in cls.model_fields.items()}
 
 
 def _alias_paths(alias: Any) -> list[list[str | int]]:

@@ -7,10 +7,9 @@ import math
 from functools import cached_property
 from typing import Any
 
-from clusterconsensus.codec.annotations import has_fields
 from clusterconsensus.codec.kinds import MAPPINGS, SEQUENCES, SIMPLE
 from clusterconsensus.codec.lost_types import LostTypes
-from clusterconsensus.codec.part_types import forms_in, undeclared_keys
+from clusterconsensus.codec.part_types import has_records, undeclared_keys
 from clusterconsensus.codec.records import is_model, is_record, values_of
 from clusterconsensus.jobs.running_job import logger
 from clusterconsensus.jobs.tasks.records import MAX_JSON_BYTES, checked_json
@@ -60,7 +59,7 @@ class Conversion:
     @cached_property
     def has_records(self) -> bool:
         """Whether the annotation has a class with fields, at any depth."""
-        return any(has_fields(form.cls) for form in forms_in(self._kind))
+        return has_records(self._kind)
 
     def dropped_keys(self, data: object) -> list[object]:
         """Return the keys that ``load`` ignores, because their records have no such field."""
