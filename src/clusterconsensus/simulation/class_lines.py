@@ -6,7 +6,7 @@ a workload's JSON, and the number of its operation.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
@@ -15,7 +15,6 @@ import msgspec
 from clusterconsensus import calls
 from clusterconsensus.client.class_lines import ClassLines
 from clusterconsensus.client.session import PackedChanges, decode_results
-from clusterconsensus.errors import ApplyError
 from clusterconsensus.participant import Participant
 from clusterconsensus.runtime.clients.class_line_server import ClassLineServer
 from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
@@ -77,14 +76,14 @@ class LineClient(ExternalClient):
         """Use only two timeouts, because the calls of a group must have the same."""
         return seconds * (0.5 if share < 0.3 else 1.3)
 
-    async def submit(self, change: Any, *, timeout: float | None = None) -> Any:
-        changes = PackedChanges([_pack(operation_asked.get(), change)])
+    async def submit_all(
+        self, changes: Sequence[Any], *, timeout: float | None = None
+    ) -> list[Any]:
+        [change] = changes
+        packed = PackedChanges([_pack(operation_asked.get(), change)])
         with self._channel.restore_notice:
-            answer = await self._lines.submit(changes, self._lines.deadline(timeout))
-        [result] = decode_results(answer)
-        if isinstance(result, ApplyError):
-            raise result
-        return result
+            answer = await self._lines.submit(packed, self._lines.deadline(timeout))
+        return decode_results(answer)
 
     async def read(self, *arguments: Any, **named: Any) -> Any:  # type: ignore[override]
         [question] = arguments
