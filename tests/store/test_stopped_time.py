@@ -141,11 +141,13 @@ async def test_no_request_sees_an_expired_key_during_a_backlog(rig, monkeypatch,
     await store.put("unread", "", ttl=60)
     await store.put("range/3", "", ttl=DAY)
     await store.counter("runs", ttl=60).add()
+    await store.cache("quotes", max_entries=9, max_bytes=9999).set({"EUR": "1"}, ttl=60)
     end_no_leases(monkeypatch)
     (member,) = await restart(rig, 100)
     await asyncio.sleep(30)
     store = await rig.client() if is_client else member
     assert await store.get("get") is None
+    assert await store.cache("quotes", max_entries=9, max_bytes=9999).get(["EUR"]) == {}
     assert await store.get("local", consistency="local") is None
     [page, count] = await store.ask_all(
         [Range(b"range/", b"range0", limit=1), Range(b"count/", b"count0", count_only=True)]

@@ -102,3 +102,20 @@ def test_session_stays_open_while_its_client_fetches_and_ends_afterwards(names):
         assert sessions.outcome_bytes() < 10_000
 
     simulate(main)
+
+
+@pytest.mark.essential
+def test_recently_used_sessions_exceed_the_limit_only_by_a_bounded_size(monkeypatch):
+    monkeypatch.setattr(fetches, "MAX_BYTES", 50_000)
+
+    async def main(rig):
+        [store] = await rig.cluster("a", max_session_bytes=10_000)
+        access = store.participant.client_access
+        put = Put(b"key", bytes(8_000), want_previous=True)
+        for _ in range(20):
+            session = await access.open_session("brief", "", None)
+            await store.participant.submit_in_session(session, 1, [put])
+        await asyncio.sleep(1)
+        assert 40_000 < access.driver().parts.applier.sessions.outcome_bytes() <= 60_000
+
+    simulate(main)
