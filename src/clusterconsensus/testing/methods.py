@@ -58,7 +58,7 @@ def with_context(
     def apply(change: object, context: Context) -> bytes:
         if not machine.__atomic_since__:
             return encode(machine.apply(change, context))
-        runner = Runner(encode)  # a failure here is undone too
+        runner = Runner(encode, is_test=True)  # a failure here is undone too
         returned = execute(machine, *resolve(machine, change), context, runner)
         return returned.data if type(returned) is Encoded else encode(returned)
 

@@ -5,6 +5,7 @@ import random
 from array import array
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import MutableMapping
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -239,12 +240,32 @@ def act(self, seed: int, fails: bool):
     return seen
 
 
+def batch(self, seed: int, skips_failures: bool, depth: int = 0, fails: bool = False):
+    """Make own changes, and inner calls, of which a twin skips those that would raise."""
+    rng = random.Random(seed)
+    seen = []
+    for _ in range(rng.randrange(1, 5)):
+        inner_seed, inner_fails = rng.getrandbits(32), rng.random() < 0.5
+        kind = rng.randrange(3 if depth < 2 else 2)
+        if kind == 0:
+            seen.append(act(self, inner_seed, False))
+        elif not (inner_fails and skips_failures):
+            with suppress(PlannedError):
+                if kind == 1:
+                    seen.append(self.act(inner_seed, inner_fails))
+                else:
+                    seen.append(self.batch(inner_seed, skips_failures, depth + 1, inner_fails))
+    if fails:
+        raise PlannedError
+    return seen
+
+
 def machine_class(*, is_atomic):
     annotations = {name: each[0] for name, each in ATTRIBUTES.items()} | {"total": int}
     if not is_atomic:
         annotations = dict.fromkeys(annotations, Any)
     members = {name: each[1] for name, each in ATTRIBUTES.items()}
-    members |= {"total": 0, "act": act, "__annotations__": annotations}
+    members |= {"total": 0, "act": act, "batch": batch, "__annotations__": annotations}
     return type("Everything", (Machine,), members, atomic_since=1 if is_atomic else None)
 
 
@@ -285,7 +306,12 @@ def compare_with_twin(seed, calls):
     twin = machine_class(is_atomic=False)()
     for _ in range(calls):
         call_seed = rng.getrandbits(32)
-        if rng.random() < 0.5:
+        if rng.random() < 0.15:
+            fails = rng.random() < 0.2
+            expected = None if fails else twin.batch(call_seed, True)
+            with suppress(PlannedError):
+                assert machine.batch(call_seed, False, fails=fails) == expected
+        elif rng.random() < 0.5:
             assert machine.act(call_seed, False) == twin.act(call_seed, False)
         else:
             objects = [*vars(machine).values()]

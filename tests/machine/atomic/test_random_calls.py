@@ -4,7 +4,7 @@ from collections import OrderedDict, deque
 
 import pytest
 
-from clusterconsensus.machine.atomic import calls, layouts, plan, table
+from clusterconsensus.machine.atomic import columns, journal, layouts, plan, table
 from tests.machine.atomic.random_calls import compare_with_twin
 from tests.support.searches import how_many
 
@@ -14,8 +14,9 @@ CALLS = 60
 @pytest.mark.search
 @pytest.mark.essential
 @pytest.mark.parametrize("batch", range(how_many(2, 100)))
-def test_failed_call_changes_nothing_and_successful_call_equals_the_plain_one(batch):
+def test_failed_call_changes_nothing_and_successful_call_equals_the_plain_one(batch, monkeypatch):
     for seed in range(5 * batch, 5 * batch + 5):
+        monkeypatch.setattr(journal, "MIN_BULK", 1 + seed % 3)
         compare_with_twin(seed, CALLS)
 
 
@@ -29,8 +30,8 @@ def forget(kind):
     )
 
 
-def replace(owner, name, fault):
-    return lambda patch: patch.setattr(owner, name, fault)
+def replace(owner, name, fault, **options):
+    return lambda patch: patch.setattr(owner, name, fault, **options)
 
 
 def restore_without_order(items, saved):
@@ -59,14 +60,19 @@ FAULTS = {
     "order of a dict": replace(layouts, "_restore_dict", restore_without_order),
     "slots": replace(layouts, "_slots_saver", lambda slots: lambda record, steps: ()),
     "replaced __dict__": replace(
-        layouts, "_restore_attributes", lambda record, saved: layouts._restore_dict(*saved)
+        layouts, "restore_attributes", lambda record, saved: layouts._restore_dict(*saved)
     ),
     "content of a tuple": lambda patch: patch.setitem(layouts._ITEM_SAVERS, tuple, lambda *_: ()),
     "parts of a frozen record": replace(
         plan, "are_immutable", lambda *hints: all(map(is_own_class, hints))
     ),
-    "nested objects": lambda patch: patch.setattr(calls.LAYOUTS, "atoms", WithoutReferences()),
-    "scan of a table": replace(table.Table, "_saving", lambda self, values, has_pairs: values),
+    "nested objects": replace(layouts, "set", WithoutReferences, raising=False),
+    "scan of a table": replace(journal.Journal, "save_all", lambda *_: None),
+    "columns of dicts": replace(columns, "_restore_dicts", lambda *_: None),
+    "columns of slots": replace(columns, "_restore_slots", lambda *_: None),
+    "many containers": replace(columns, "_restore_each", lambda *_: None),
+    "one key in an inner call": replace(table.Table, "_save_key", lambda *_: None),
+    "all keys in an inner call": replace(table.Table, "save_keys", lambda *_: None),
     "write of a table": replace(table.Table, "__setitem__", write_through),
     "commit of a table": replace(
         table.Pending, "commit", lambda self: self.rows.update(self.added)
@@ -77,8 +83,8 @@ FAULTS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_planted_fault_is_found(fault, monkeypatch):
-    monkeypatch.setattr(calls, "LAYOUTS", layouts.Layouts(layouts._inspect))
-    monkeypatch.setattr(layouts, "LAYOUTS", calls.LAYOUTS)
+    monkeypatch.setattr(layouts, "LAYOUTS", layouts.Layouts(layouts._inspect))
+    monkeypatch.setattr(journal, "MIN_BULK", 3)
     FAULTS[fault](monkeypatch)
     with pytest.raises(AssertionError):  # noqa: PT012
         for seed in range(40):

@@ -153,7 +153,7 @@ def test_steps_find_a_lost_result_and_record_it_without_a_second_action(terminal
     assert RECORD in source
     deployed = source.replace(RECORD, BUG + RECORD)
     resume = textwrap.indent(example("lost-results/method"), "    ")
-    corrected = f"{deployed.replace('Shop(Machine)', 'Shop(Machine, version=2)')}\n{resume}"
+    corrected = f"{deployed.replace('Shop(Machine', 'Shop(Machine, version=2')}\n{resume}"
     terminal.variables["CLUSTERCONSENSUS_DIRECTORY"] = "shop-data"
 
     def findings():

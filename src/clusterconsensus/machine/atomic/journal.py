@@ -2,28 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from itertools import compress, islice, repeat
+from operator import is_
 from typing import Any, TypeVar
 
-from clusterconsensus.codec.kinds import IMMUTABLE_CONTAINERS
-from clusterconsensus.machine.atomic.layouts import LAYOUTS, Layouts, Step, save_shallowly
+from clusterconsensus.codec.kinds import CONTAINERS, MUTABLE_CONTAINERS
+from clusterconsensus.machine.atomic.columns import BulkSaver, Columns, bulk_saver_of
+from clusterconsensus.machine.atomic.layouts import LAYOUTS, Layouts, Step, restorer_of
 
 T = TypeVar("T")
 
 OBJECT_COST = 200
-"""The work of saving an object. The unit is one item of a shallow copy, about 5 ns."""
+"""The work of saving an object by itself. The unit is one item of a shallow copy, about 5 ns."""
+BULK_OBJECT_COST = 25
+"""The work of saving an object together with others of its type."""
 REFERENCE_COST = 6
 """The work of finding out whether a reference leads to a further object."""
+MIN_BULK = 8
+"""Fewer objects are quicker to save one by one."""
+
+_restore_dict = restorer_of(dict)
 
 
 class Journal:
     """The steps that undo one call."""
 
-    __slots__ = ("costs", "given", "is_closed", "layouts", "seen", "steps")
+    __slots__ = (
+        *("costs", "given", "is_closed", "layouts"),
+        *("reads_ahead", "savepoint", "seen", "steps"),
+    )
 
-    def __init__(self, layouts: Layouts) -> None:
+    def __init__(self, layouts: Layouts, *, reads_ahead: bool = False) -> None:
         self.layouts = layouts
+        self.reads_ahead = reads_ahead
+        """Whether the scan of a table may save items that it has not reached yet."""
         self.steps: list[Step] = []
         self.seen: dict[int, Any] = {}
         """The saved objects by id. Holding them keeps their ids unique."""
@@ -31,6 +45,8 @@ class Journal:
         """The values that the call has put into tables."""
         self.costs: dict[str, int] = {}
         """The work of saving each attribute."""
+        self.savepoint: Journal | None = None
+        """While an inner call can be undone by itself, its journal. That saves everything again."""
         self.is_closed = False
 
     def save(self, value: T, attribute: str) -> T:
@@ -42,41 +58,104 @@ class Journal:
         seen = self.seen
         layouts = self.layouts
         atoms = layouts.atoms
-        if type(value) in atoms or id(value) in seen:
+        if type(value) in atoms:
+            return value
+        if self.savepoint is not None:
+            self.savepoint.save(value, attribute)
+        if id(value) in seen:
             return value
         steps = self.steps
         known_count = len(seen)
-        reference_count = 0
+        cost = 0
         pending = [value]
         try:
             for each in pending:  # the list grows
                 if id(each) in seen or not (layout := layouts[type(each)]):
                     continue
                 seen[id(each)] = each
+                cost += OBJECT_COST
                 for save_part in layout:
                     references = save_part(each, steps)
-                    reference_count += len(references)
-                    if not atoms.issuperset(map(type, references)):
+                    cost += len(references) * REFERENCE_COST
+                    if atoms.issuperset(map(type, references)):
+                        continue
+                    if len(references) < MIN_BULK:
                         pending += references
+                    else:
+                        cost += self._save_in_bulk(references, pending)
         except TypeError:
             while len(seen) > known_count:  # a second attempt must fail too
                 seen.popitem()
             raise
-        cost = (len(seen) - known_count) * OBJECT_COST + reference_count * REFERENCE_COST
         self.costs[attribute] = self.costs.get(attribute, 0) + cost
         return value
 
-    def save_flat(self, value: Any, attribute: str) -> Any:
-        """Save a container whose items cannot change, unless that was done. Return it."""
-        if id(value) not in self.seen and save_shallowly(value, self.steps):
-            self.seen[id(value)] = value
-            self.costs[attribute] = 0 if type(value) in IMMUTABLE_CONTAINERS else len(value)
-        return self.save(value, attribute)
+    def save_all(self, values: list[Any], attribute: str) -> None:
+        """Save several values of an attribute, as ``save`` would."""
+        if not self.layouts.atoms.issuperset(map(type, values)):
+            holder = self.save(tuple(values), attribute)
+            del self.seen[id(holder)]  # it is no part of the state, and would seem to share them
 
-    def undo(self) -> None:
-        """Put everything back, the latest step first."""
-        for restore, target, saved in reversed(self.steps):
+    def _save_in_bulk(self, references: Collection[Any], others: list[Any]) -> int:
+        """Save some objects level by level, and return the cost. Leave the rare ones in a list."""
+        layouts = self.layouts
+        cost = 0
+        columns = [references]
+        for column in columns:  # the list grows
+            kinds = set(map(type, column))
+            if len(kinds) > 1 and len(kinds - layouts.atoms) > 1:  # all members need the same order
+                kinds = dict.fromkeys(map(type, column))  # type: ignore[assignment]
+            for kind in filter(layouts.__getitem__, kinds):
+                group = [*column] if len(kinds) == 1 else _of_type(kind, column)
+                save = bulk_saver_of(kind) if len(group) >= MIN_BULK else None
+                if save is None or (saved := self._save_new(group, save)) is None:
+                    others += group
+                else:
+                    columns += saved
+                    cost += len(group) * BULK_OBJECT_COST + sum(map(len, saved)) * REFERENCE_COST
+        return cost
+
+    def _save_new(self, group: list[Any], save: BulkSaver) -> Columns | None:
+        """Call a ``BulkSaver`` with those of some objects that were not saved yet."""
+        seen = self.seen
+        known_count = len(seen)
+        seen.update(zip(map(id, group), group, strict=True))
+        new_count = len(seen) - known_count
+        if new_count < len(group):
+            group = [*islice(reversed(seen.values()), new_count)]
+        saved = save(group, self.steps) if group else []
+        while saved is None and len(seen) > known_count:
+            seen.popitem()
+        return saved
+
+    def save_flat(self, value: T, attribute: str) -> T:
+        """Save a container whose items cannot change, unless that was done. Return it."""
+        kind = type(value)
+        if kind not in CONTAINERS:
+            return self.save(value, attribute)
+        if self.savepoint is not None:
+            self.savepoint.save_flat(value, attribute)
+        if id(value) not in self.seen:
+            items: Any = value
+            self.seen[id(items)] = items
+            if kind is dict:  # its saver would also list the items
+                self.steps.append((_restore_dict, items, items.copy()))
+            elif kind in MUTABLE_CONTAINERS:
+                for save_part in LAYOUTS[kind]:
+                    save_part(items, self.steps)
+            else:
+                return value
+            self.costs[attribute] = self.costs.get(attribute, 0) + len(items)
+        return value
+
+    def undo(self, start: int = 0) -> None:
+        """Put back all that was saved from one step on, the latest step first."""
+        for restore, target, saved in islice(reversed(self.steps), len(self.steps) - start):
             restore(target, saved)
+
+
+def _of_type(kind: type, values: Collection[Any]) -> list[Any]:
+    return [*compress(values, map(is_, map(type, values), repeat(kind)))]
 
 
 def reachable(

@@ -8,7 +8,7 @@ Assignments go into the scope, and reach the real ``__dict__`` only on success. 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from threading import get_ident
 from types import GetSetDescriptorType
 from typing import Any, Protocol
@@ -28,6 +28,11 @@ class Opener(Protocol):
 
     def open_all(self, machine: object, scope: Scope) -> Scope:
         """Give the machine a scope with all attributes, and return it."""
+
+    def run_inner(
+        self, function: Callable[..., Any], args: Sequence[Any], named: Mapping[str, Any]
+    ) -> Any:
+        """Run a public method for another method."""
 
 
 class Scope(dict[str, Any]):

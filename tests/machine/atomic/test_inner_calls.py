@@ -1,0 +1,129 @@
+"""A public method that raises changes nothing, also if another method catches the exception."""
+
+# ruff: noqa: RUF012
+
+from contextlib import suppress
+
+import pytest
+
+from clusterconsensus import Context, Machine, Refusal, Table, outbox
+from clusterconsensus.feature_levels import UNDO_LEVEL
+from clusterconsensus.testing import with_context
+from tests.participant.helpers import cluster, run
+
+RUNS = []
+BILLS = [("bob", 10), ("nobody", 30), ("bob", 5)]
+
+
+class Bank(Machine):
+    cents: Table[str, int] = {"ada": 100, "bob": 0}
+    notes: list[str] = []
+    unsent: dict[str, list[str]] = {"a": ["x"], "b": ["y"]}
+
+    def transfer(self, target: str, cents: int) -> None:
+        self.cents["ada"] -= cents
+        self.cents[target] += cents
+
+    def pay_all(self, bills: list[tuple[str, int]]) -> list[str]:
+        RUNS.append("pay_all")
+        unknown = []
+        for target, cents in bills:
+            self.notes.append(target)
+            try:
+                self.transfer(target, cents)
+            except KeyError:
+                unknown.append(target)
+        return unknown
+
+    def pay_one(self, target: str) -> None:
+        RUNS.append("pay_one")
+        self.transfer(target, 1)
+
+    def drain(self, targets: list[str]) -> list[str]:
+        drawn = []
+        while targets:
+            drawn.append(f"{self.context.uuid()} {self.context.random.random()}")
+            RUNS.append(drawn[-1])
+            with suppress(KeyError):
+                self.transfer(targets.pop(), 1)
+        return drawn
+
+    def pay_unless_broken(self, target: str) -> None:
+        try:
+            self.transfer(target, 1)
+        except KeyError:
+            if sum(self.cents.values()) != 100:
+                raise
+
+    def pay_by_apply(self, target: str) -> None:
+        with suppress(KeyError):
+            self.apply(["transfer", [target, 1], {}], self.context)
+
+    @outbox("unsent")
+    def sent(self, key: str, lines: list[str], fails: bool) -> None:
+        self.notes.append(f"{key} leaves {len(self.unsent)}")
+        if fails:
+            raise Refusal("bounced")
+
+    def report(self, results: dict[str, bool]) -> None:
+        for key, fails in results.items():
+            with suppress(Refusal):
+                self.sent(key, Bank.unsent[key], fails)
+
+
+@pytest.fixture
+def bank():
+    RUNS.clear()
+    return Bank()
+
+
+@pytest.mark.essential
+def test_batch_on_a_member_keeps_the_money_of_a_failed_transfer(tmp_path, bank):
+    async def main():
+        async with cluster(tmp_path) as members:
+            await members.form("a", state=bank)
+            assert await members["a"].call(Bank.pay_all, BILLS) == ["nobody"]
+            seen = await members["a"].read(lambda state: (state.cents, state.notes))
+            assert seen == ({"ada": 85, "bob": 15}, ["bob", "nobody", "bob"])
+
+    run(main())
+
+
+@pytest.mark.parametrize("wrap", [list, iter])
+def test_direct_batch_keeps_the_money_also_if_its_argument_can_be_read_only_once(bank, wrap):
+    assert bank.pay_all(wrap(BILLS)) == ["nobody"]
+    assert bank.cents == {"ada": 85, "bob": 15}
+
+
+def test_logged_batch_of_an_earlier_level_keeps_its_effect(bank):
+    bank.apply(["pay_all", [BILLS], {}], Context(1, 0, 0.0, 1, level=UNDO_LEVEL - 1))
+    assert bank.cents == {"ada": 55, "bob": 15}
+
+
+def test_call_runs_once_if_it_catches_nothing(bank):
+    bank.pay_all([("bob", 1)])
+    with pytest.raises(KeyError):
+        bank.pay_one("nobody")
+    assert RUNS == ["pay_all", "pay_one"]
+
+
+def test_repetition_gets_the_same_arguments_ids_and_random_numbers(bank):
+    drawn = with_context(bank.drain)(["bob", "nobody"])
+    assert drawn * 2 == RUNS
+    assert bank.cents == {"ada": 99, "bob": 1}
+    assert not {*bank.drain(["nobody"])} & {*drawn}, "a context that is left over must go on"
+
+
+def test_handler_that_may_raise_again_sees_no_half_call(bank):
+    bank.pay_unless_broken("nobody")
+    assert bank.cents == {"ada": 100, "bob": 0}
+
+
+def test_call_through_apply_is_undone(bank):
+    with_context(bank.pay_by_apply)("nobody")
+    assert bank.cents == {"ada": 100, "bob": 0}
+
+
+def test_outbox_keeps_only_the_item_of_the_failed_inner_call(bank):
+    bank.report({"a": True, "b": False})
+    assert (bank.unsent, bank.notes) == ({"a": ["x"]}, ["b leaves 1"])
