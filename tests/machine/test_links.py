@@ -15,6 +15,7 @@ import pytest
 from clusterconsensus import Machine
 from clusterconsensus.feature_levels import FEATURE_LEVEL, LINKS_LEVEL
 from clusterconsensus.machine.base import snapshot_at, snapshot_steps
+from clusterconsensus.machine.digests import graphs
 from clusterconsensus.machine.snapshots import encoder, links
 from tests.machine.helpers import holding, restarted
 from tests.machine.test_digest import digests, of, run_steps, shared_differences
@@ -193,6 +194,56 @@ def test_shared_record_of_an_ordinary_class_is_saved_once():
     assert graph(restarted(machine).value) == graph(machine.value)
 
 
+@dataclass(eq=False)
+class Player:
+    marks: Any = ()
+
+
+@dataclass(frozen=True, eq=False)
+class Token:
+    marks: Any = ()
+
+
+class Seat(msgspec.Struct, frozen=True, eq=False):
+    marks: Any = ()
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("kind", [Player, Token, Seat])
+@pytest.mark.parametrize("level", [OLD_LEVEL, FEATURE_LEVEL])
+def test_member_of_a_set_and_key_stay_the_object_that_is_held_elsewhere(monkeypatch, kind, level):
+    monkeypatch.setattr(encoder, "STEP_OBJECTS", 20)
+    machine = machine_with(
+        online=set[kind], every=list[kind], pairs=frozenset[tuple[int, kind]], rank=dict[kind, int]
+    )
+    every = machine.every = [kind((number % 3,)) for number in range(20)]  # with twins
+    machine.online = {*every[:12], kind((0,))}
+    machine.pairs = frozenset({(1, every[0]), (1, every[3]), (2, every[19])})
+    machine.rank = {every[1]: 1, every[18]: 2}
+    after = installed(type(machine)(), snapshot_at(machine, level))
+    every = after.every
+    assert [each.marks for each in every] == [each.marks for each in machine.every]
+    assert [each in after.online for each in every] == [True] * 12 + [False] * 8
+    assert len(after.online) == 13
+    assert after.pairs == {(1, every[0]), (1, every[3]), (2, every[19])}
+    assert after.rank == {every[1]: 1, every[18]: 2}
+
+
+def test_frozen_record_that_is_compared_by_identity_stays_one_object():
+    one, other, twin = restarted(holding(list[Token], [Token()] * 2 + [Token()])).value
+    assert one == other != twin
+
+
+def test_shared_member_of_a_set_survives_an_added_field():
+    old = make_dataclass("Player", [("name", str)], eq=False)
+    new = make_dataclass("Player", [("name", str), ("score", int, 0)], eq=False)
+    machine = machine_with(online=set[old], best=old)
+    machine.best = old("ada")
+    machine.online = {old("bob"), machine.best}
+    after = installed(machine_with(online=set[new], best=new), machine.snapshot())
+    assert after.best in after.online
+
+
 def test_state_without_sharing_has_the_bytes_of_the_previous_level():
     machine = holding(list[Plain], [Plain(1.5, children=[Plain()]) for _ in range(50)])
     assert snapshot_at(machine, FEATURE_LEVEL) == snapshot_at(machine, OLD_LEVEL)
@@ -319,6 +370,22 @@ def test_digest_of_a_graph_ignores_order_and_finds_each_change(kind):
             object.__setattr__(node, "amount", -1)
             assert shared_differences(of(value), expected)
             object.__setattr__(node, "amount", before)
+
+
+def test_digest_of_a_tree_finds_each_change_in_every_batch(monkeypatch):
+    nodes = [Plain()]
+    for number in range(30):
+        nodes.append(Plain(number))
+        nodes[number // 4].children.append(nodes[-1])
+    expected = of(nodes[0])
+    monkeypatch.setattr(graphs, "BATCH_PARTS", 3)
+    assert of(nodes[0]) == expected
+    for node in nodes:
+        node.amount += 1
+        assert shared_differences(of(nodes[0]), expected)
+        node.amount -= 1
+    nodes[2].children.reverse()
+    assert shared_differences(of(nodes[0]), expected)
 
 
 def test_digest_finds_a_change_far_inside_a_cycle():

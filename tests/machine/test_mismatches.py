@@ -162,3 +162,25 @@ def test_mismatch_is_refused_in_an_initial_state_and_at_the_previous_level(level
 def test_items_of_an_iterable_that_the_previous_level_saved_stay_plain():
     data = snapshot_at(holding(Iterable[Order], [{"cents": 1}, None]), KINDS_LEVEL - 1)
     assert installed(holding(Iterable[Order], None), data).value == [{"cents": 1}, None]
+
+
+class Ticket(TypedDict):
+    order: Order
+    tags: list[str]
+
+
+class WiderTicket(Ticket):
+    seat: tuple[int, int]
+
+
+@pytest.mark.parametrize("count", [1, 30])
+def test_undeclared_key_of_a_typed_dict_is_saved(monkeypatch, count):
+    monkeypatch.setattr(encoder, "STEP_OBJECTS", 50)
+    order, tags = Order(5), ["a"]
+    tickets = [{"seat": (1, n), "order": order, "more": tags, "tags": tags} for n in range(count)]
+    machine = holding(list[Ticket], tickets)
+    data = snapshot_at(machine, FEATURE_LEVEL)
+    for annotation in (Ticket, WiderTicket):
+        assert graph(installed(holding(list[annotation], None), data).value) == graph(tickets)
+    with pytest.raises(TypeError, match="would lose items"):
+        snapshot_at(machine, MISMATCHES_LEVEL - 1)
