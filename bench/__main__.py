@@ -30,6 +30,7 @@ from bench.compare.store import scenarios
 from bench.compare.store.deployments import VARIANTS
 from bench.compare.tasks import scenarios as tasks
 from bench.compare.web import scenarios as web
+from bench.engine import costs
 from bench.engine.atomic import run as atomic
 from bench.engine.cluster import run as ours
 from bench.engine.growth import run as growth
@@ -81,6 +82,7 @@ STAGES = (
     "overload",
     "many",
     "growth",
+    "costs",
     "service",
     "watches",
     "atomic",
@@ -160,6 +162,8 @@ class Benchmark:
                 self._attempt("celery", partial(self._celery, path))
             if "workers" in self._stages:
                 self._attempt("workers", partial(self._workers, path))
+            if "costs" in self._stages:
+                self._attempt("costs", partial(self._costs, path))
             if "limits" in self._stages:
                 self._attempt("limits", partial(self._limits, path))
             if "pysyncobj" in self._stages:
@@ -236,6 +240,9 @@ class Benchmark:
 
     def _workers(self, path: Path) -> None:
         workers.measure(self.figures, path / "workers", quick=self._plan.rounds == 1)
+
+    def _costs(self, path: Path) -> None:
+        costs.measure(self.figures, path / "costs", self._plan.load_seconds / 2)
 
     def _limits(self, path: Path) -> None:
         limits.measure(self.figures, path / "limits", quick=self._plan.rounds == 1)
