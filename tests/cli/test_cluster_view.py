@@ -10,7 +10,7 @@ from clusterconsensus.cli import cluster_view
 from clusterconsensus.cli.cluster_view import ClusterView
 from clusterconsensus.cli.tables import headline
 from clusterconsensus.feature_levels import FEATURE_LEVEL
-from clusterconsensus.monitoring.health import Rank
+from clusterconsensus.monitoring.findings import Rank
 from clusterconsensus.util.printable import printable
 
 

@@ -15,10 +15,10 @@ from clusterconsensus.errors import DeniedError
 from clusterconsensus.feature_levels import FEATURE_LEVEL, OLDEST_LEVEL, OLDEST_MEMBER_LEVEL
 from clusterconsensus.state import hooks_of
 from clusterconsensus.store import StoreCodec, StoreState, line, wire
+from clusterconsensus.store.client.json_results import follow_result, result_of
 from clusterconsensus.store.member.json_results import encode_json
 from clusterconsensus.store.model import operations as op
 from clusterconsensus.store.model.atomic_operations import RESULT_TYPES, AtomicChange
-from clusterconsensus.store.model.codec import follow_result, result_of
 from clusterconsensus.store.model.errors import InvalidOperationError, UnsupportedOperationError
 from clusterconsensus.store.model.limits import MAX_VALUE_BYTES
 from clusterconsensus.store.model.permissions import required_permissions, returns_entries

@@ -21,7 +21,8 @@ from starlette.types import Receive, Scope, Send
 
 from clusterconsensus.admin.history import History, Row
 from clusterconsensus.errors import ParticipantClosedError
-from clusterconsensus.monitoring.health import Finding, findings
+from clusterconsensus.monitoring.findings import Finding
+from clusterconsensus.monitoring.health import findings
 from clusterconsensus.runtime.clients.client_handler import plain
 from clusterconsensus.transport.paths import KEEP_ALIVE_SECONDS
 

@@ -18,7 +18,7 @@ from clusterconsensus.admin.event_stream import Put, encode
 from clusterconsensus.admin.history import History
 from clusterconsensus.client.admin import AdminClient, ExpiredError, NoResponseError
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
-from clusterconsensus.monitoring.health import Finding, Rank
+from clusterconsensus.monitoring.findings import Finding, Rank
 from clusterconsensus.transport.tls import Tls
 
 RETRY_SECONDS = 1.0

@@ -10,9 +10,9 @@ from typing import Any
 
 from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.errors import NotAppliedError
-from clusterconsensus.monitoring.health import Rank
+from clusterconsensus.monitoring.findings import Rank
 from clusterconsensus.runtime.logger import duration
-from clusterconsensus.runtime.monitors.quorum_monitor import SILENT_SECONDS
+from clusterconsensus.runtime.status import SILENT_SECONDS
 from clusterconsensus.util.moments import time_text
 
 COMPLETE_SECONDS = 5.0

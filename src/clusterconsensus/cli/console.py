@@ -25,7 +25,7 @@ class PipeConsole(Console):
 
 def make_console() -> Console:
     """Create a console for standard output, with a usable width."""
-    console = PipeConsole(highlight=False)
+    console = PipeConsole(highlight=False, emoji=False)
     size = terminal_size()
     if size is not None:
         console.size = size

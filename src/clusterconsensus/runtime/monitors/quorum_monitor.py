@@ -26,16 +26,13 @@ from clusterconsensus.runtime.monitors.clock_monitor import ClockMonitor
 from clusterconsensus.runtime.monitors.name_conflict_monitor import RivalMonitor
 from clusterconsensus.runtime.monitors.transfer_monitor import TransferMonitor
 from clusterconsensus.runtime.requests.membership_requests import JoinRequests
+from clusterconsensus.runtime.status import SILENT_SECONDS
 from clusterconsensus.transport.endpoint import WRONG_MEMBER
 from clusterconsensus.util.printable import printable
 
 TOLERANT_VOTERS = 3
 """The fewest voters that survive the failure of one."""
 LOOK_SECONDS = 1.0
-SILENT_SECONDS = 3.0
-"""A member counts as unreachable after this long without contact. It spans several election
-timeouts, so that brief interruptions are ignored.
-"""
 SILENT_ELECTIONS = 4
 """The minimum silence in election timeouts: without a master, voters send messages only during
 elections.

@@ -17,8 +17,8 @@ import msgspec
 from clusterconsensus import calls
 from clusterconsensus.client.connector import ResponseLostError
 from clusterconsensus.client.failover import Failover
+from clusterconsensus.store.client.json_results import follow_result
 from clusterconsensus.store.client.watches import Subscriptions
-from clusterconsensus.store.model.codec import follow_result
 from clusterconsensus.store.model.errors import CompactedError
 from clusterconsensus.store.model.operations import Event, Follow, FollowResult
 from clusterconsensus.store.model.validation import key_bounds
