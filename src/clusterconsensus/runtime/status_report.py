@@ -10,6 +10,7 @@ from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.types import Configuration, Member, member_id_of
 from clusterconsensus.consensus.versions import holding_back
 from clusterconsensus.errors import OutOfFilesError
+from clusterconsensus.machine.indexes.catalog import index_problems
 from clusterconsensus.machine.methods.method import QUERY_MARK
 from clusterconsensus.machine.methods.timers import timers_of
 from clusterconsensus.runtime.applier import Applier
@@ -120,6 +121,7 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         else {},
         expiring_clients=expiring_clients,
         state_class="" if applier.ownership is None else type(applier.state).__name__,
+        index_problems={} if applier.ownership is None else index_problems(applier.state),
         methods=_methods(
             applier, driver.apply_loop.nondeterminism, parts.environment.wall_seconds()
         ),

@@ -17,7 +17,7 @@ class Finding(msgspec.Struct, frozen=True):
 
     Attributes:
         rule: The check that found it: ``sentinels``, ``determinism``, ``snapshot``, ``install``,
-            ``resume``, ``transactions``, ``results``, ``raising`` or ``workload``.
+            ``resume``, ``transactions``, ``results``, ``raising``, ``indexes`` or ``workload``.
         seen: The observed problem.
         advice: The suggested fix.
         where: ``file:line`` in the user's code, or "".

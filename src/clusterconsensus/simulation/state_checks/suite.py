@@ -17,6 +17,7 @@ from clusterconsensus.simulation.machine_calls import with_omitted_fields
 from clusterconsensus.simulation.state_checks.apply import FoundError, draw, place_in_log
 from clusterconsensus.simulation.state_checks.determinism import compare_processes
 from clusterconsensus.simulation.state_checks.findings import Finding, Findings
+from clusterconsensus.simulation.state_checks.indexes import check_indexes
 from clusterconsensus.simulation.state_checks.raising import check_raising
 from clusterconsensus.simulation.state_checks.result_checks import (
     Trial,
@@ -175,6 +176,7 @@ class _Examination:
                 self.not_checked.append("install, raising: fix snapshot first")
                 return
             self.add(check_raising(trial, answers))
+            self.add(check_indexes(trial))
             self.add(check_install(trial, answers))
             late = check_chunks(trial, answers)
             if trial.is_on_disk:

@@ -31,7 +31,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from clusterconsensus.codec.kinds import SIMPLE
-from clusterconsensus.machine import Machine
+from clusterconsensus.machine import Index, Machine
 from clusterconsensus.machine.atomic.scopes import declared_members
 from clusterconsensus.machine.fields import record_fields
 from clusterconsensus.machine.protection.interception import InheritedMethod, unwrapped
@@ -56,6 +56,7 @@ _RELEVANT_ATTRIBUTES_BY_TYPE: dict[Any, tuple[str, ...]] = {
     type(cache(len)): ("__wrapped__",),
     re.Pattern: ("pattern", "flags"),
     SimpleNamespace: ("__dict__",),
+    Index: ("table", "key", "unique", "since_version", "until_version"),
 }
 """For other types of the standard library, the attributes that determine their behaviour."""
 _IGNORED = frozenset(Machine.__annotations__) | {"__annotate__", "__annotate_func__"}

@@ -1,0 +1,1 @@
+"""Measures the indexes of a table beside those of SQLite."""

@@ -1,0 +1,356 @@
+"""Moves the rows that a call changes to their new entries, and enforces the indexes at its end.
+
+Each move adds a step to the call's journal, so an undo moves the rows back.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from itertools import chain, compress, islice, repeat
+from operator import ne
+from typing import Any
+
+from clusterconsensus.errors import Refusal
+from clusterconsensus.machine.atomic.journal import Journal
+from clusterconsensus.machine.atomic.table import Pending, Table
+from clusterconsensus.machine.indexes import blocks
+from clusterconsensus.machine.indexes.catalog import Catalog, TableIndexes, catalog_of
+from clusterconsensus.machine.indexes.definition import BROKEN, NO_ENTRIES, NO_ROW
+from clusterconsensus.machine.indexes.entries import Entries
+from clusterconsensus.machine.indexes.holders import mutable_parts
+
+RECHECK_COST = 20
+"""The work of computing one key again, in the unit of the journal."""
+
+type Filing = tuple[Any, list[bytes]]
+"""The table's own key object for a row, and the row's entry in each index."""
+
+
+class Upkeep:
+    """What one call does to the indexes of its machine.
+
+    Arguments:
+        values: The machine's attributes.
+        viewed: The tables of the call's version. Any other is still a dict, whose writes are not
+            noticed. Its indexes refuse nothing, and are built again when they are needed.
+    """
+
+    __slots__ = ("_catalog", "_changes", "_journal", "_newest_version", "_values", "_viewed")
+
+    def __init__(
+        self, machine: Any, values: dict[str, Any], viewed: tuple[str, ...], journal: Journal
+    ) -> None:
+        self._values = values
+        self._viewed = viewed
+        self._journal = journal
+        self._newest_version: int = machine.__state_version__
+        self._catalog = catalog_of(machine)
+        self._changes: dict[str, Changes] = {}
+        for table in self._catalog.plan.indexes:
+            if table not in self._catalog.plan.flat and table in viewed:
+                self._changes_of(table)  # the call may reach its rows through other attributes
+
+    def _changes_of(self, table: str) -> Changes:
+        if table not in self._changes:
+            indexes = self._catalog.current(table, self._values[table])
+            self._changes[table] = Changes(self._catalog, table, indexes, self._journal)
+        return self._changes[table]
+
+    def watch(self, table: str, view: Table, pending: Pending) -> None:
+        """Follow the writes through a new view of a table."""
+        if table in self._catalog.plan.indexes:
+            self._changes_of(table).watch(view, pending)
+
+    def for_lookup(self, table: str, value: Mapping[Any, Any]) -> TableIndexes:
+        """Return the indexes of a table, whose attribute has this value now."""
+        found = self._changes_of(table).for_lookup(value) if table in self._viewed else None
+        if found is None:
+            found = TableIndexes(self._catalog.plan, table, dict(value.items()))
+            found.is_stale = True
+        return found
+
+    def check(self, scope: Mapping[str, Any], version: int) -> None:
+        """Update all indexes, and raise if the call has broken one that is in force."""
+        plan = self._catalog.plan
+        for table in plan.indexes:
+            if table not in self._viewed:
+                if table in scope or table not in plan.flat:
+                    self._catalog.tables.pop(table, None)
+            elif table in self._changes or table in scope:
+                self._changes_of(table).check(scope.get(table), min(version, self._newest_version))
+
+    def commit(self) -> None:
+        """Complete a checked call, once the tables have their final content."""
+        for table, changes in self._changes.items():
+            changes.commit(self._values[table])
+
+    def discard(self) -> None:
+        """Give up the indexes, because a call has kept changes that were not checked."""
+        self._catalog.tables = {}
+
+
+class Changes:
+    """What one call does to the indexes of one table."""
+
+    __slots__ = (
+        *("_before", "_catalog", "_filed", "_forms", "_indexes", "_journal", "_known"),
+        *("_noted_count", "_pending", "_replacement", "_seen_count", "_shared"),
+        *("_table", "_view", "_watched", "_written"),
+    )
+
+    def __init__(
+        self, catalog: Catalog, table: str, indexes: TableIndexes, journal: Journal
+    ) -> None:
+        self._catalog = catalog
+        self._table = table
+        self._indexes = indexes
+        self._journal = journal
+        self._pending: Pending | None = None
+        self._view: weakref.ref[Table] | None = None
+        if indexes.written:  # by a call that was undone
+            indexes.written = []
+        self._written = indexes.written
+        self._noted_count = 0
+        """How many of the written rows have their entries."""
+        self._forms = [each.forms for each in indexes.by_name.values()]
+        """The forms of each index before the call."""
+        self._before: dict[Any, Filing] = {}
+        """How the rows that the call may have changed were filed before it."""
+        self._filed: dict[Any, Filing] = {}
+        """How those rows are filed now."""
+        self._watched: dict[Any, Any] = {}
+        """The latest row of each key whose row the call may change in place, now or later."""
+        self._known: list[Any] = []
+        """The keys that the watched rows had at the last lookup."""
+        self._shared: dict[int, Any] = {}
+        """The shared parts that the call has got hold of, and has not changed yet."""
+        self._seen_count = 0
+        self._replacement: TableIndexes | None = None
+        """The indexes of a dict that the call has assigned to the table."""
+
+    def watch(self, view: Table, pending: Pending) -> None:
+        """Follow the writes through a view."""
+        self._pending = pending
+        self._view = weakref.ref(view)  # the call checks that nothing keeps it
+        pending.written = self._written
+
+    def _row_of(self, key: Any) -> Any:
+        pending = self._pending
+        if pending is None:
+            return self._indexes.rows.get(key, NO_ROW)
+        if pending.added and key in pending.added:
+            return pending.added[key]
+        return NO_ROW if pending.gone and key in pending.gone else pending.rows.get(key, NO_ROW)
+
+    def _is_tracked(self, value: Any) -> bool:
+        """Return whether all writes to the value of the attribute have passed through the view."""
+        view = self._view
+        is_own = value is None or (
+            view is not None and (value is view() or value is self._indexes.rows)
+        )
+        return is_own and not self._indexes.is_stale
+
+    # -- moving rows
+
+    def _collect(self) -> None:
+        """Watch the rows that contain an object which the journal has seen since the last time."""
+        holders = self._indexes.holders
+        if holders is None:
+            return
+        seen = self._journal.seen
+        parts = list(islice(reversed(seen), len(seen) - self._seen_count))
+        self._seen_count = len(seen)
+        keys = list(holders.sole_holders(parts))
+        if holders.shared:
+            self._shared |= {each: seen[each] for each in parts if each in holders.shared}
+            for number, part in list(self._shared.items()):
+                if changed := holders.holders_if_changed(part):
+                    keys += changed
+                    del self._shared[number]
+        for key in keys:
+            self._watched[key] = self._row_of(key)
+
+    def for_lookup(self, value: Any) -> TableIndexes | None:
+        """Return the indexes as they are now, or None if they cannot follow the table."""
+        if not self._is_tracked(value):
+            return None
+        self._collect()
+        self._update(is_final=False)
+        return None if self._indexes.is_stale else self._indexes
+
+    def _update(self, *, is_final: bool) -> None:
+        """Move the rows that were written since the last time, and the watched ones."""
+        indexes = self._indexes
+        keys: dict[Any, object] = {}
+        for key, earlier_row in self._written[self._noted_count :]:
+            keys[key] = None
+            if key not in self._before:
+                self._note(key, earlier_row)
+            if indexes.holders is not None:
+                self._watched[key] = self._row_of(key)
+        if self._watched:
+            keys.update(self._watched if is_final else dict.fromkeys(self._altered()))
+        if not keys:
+            return
+        earlier: dict[Any, Filing] = {}
+        self._journal.steps.append((self._rewind, earlier, self._noted_count))
+        self._noted_count = len(self._written)
+        added = self._pending.added if self._pending else {}
+        for key in keys:
+            if key not in self._before:
+                self._note(key, indexes.rows.get(key, NO_ROW))
+            own_key = _own_key(added, key) if key in added else self._before[key][0]
+            earlier[key] = self._filed[key]
+            self._file(key, (own_key, indexes.entries_of(own_key, self._row_of(key))))
+
+    def _note(self, key: Any, row: Any) -> None:
+        """Remember how a row was filed before the call."""
+        own_key = key if row is NO_ROW else _own_key(self._indexes.rows, key)
+        self._before[key] = self._filed[key] = own_key, self._indexes.filed_entries(own_key, row)
+
+    def _file(self, key: Any, new: Filing) -> None:
+        old = self._filed[key]
+        if old[1] != new[1] or old[0] is not new[0]:
+            self._indexes.move(*old, *new)
+            self._filed[key] = new
+
+    def _rewind(self, earlier: dict[Any, Filing], noted_count: int) -> None:
+        """Undo one update. The call may go on, and must then look at the same rows again."""
+        for key, filing in earlier.items():
+            self._file(key, filing)
+        self._noted_count = min(self._noted_count, noted_count)
+        self._known = []
+
+    def _altered(self) -> Iterable[Any]:
+        """Return the watched rows whose keys have changed since the last lookup, as a shortcut."""
+        watched = {key: row for key, row in self._watched.items() if row is not NO_ROW}
+        functions = [key for each in self._indexes.by_name.values() if (key := each.definition.key)]
+        costs = self._journal.costs
+        work = len(watched) * len(functions) * RECHECK_COST
+        costs[self._table] = costs.get(self._table, 0) + work
+        known, self._known = self._known, []
+        try:
+            now = list(
+                zip(watched, *(map(each, watched.values()) for each in functions), strict=True)
+            )
+            altered = list(compress(watched, chain(map(ne, now, known), repeat(True))))
+        except Exception:  # ``entry_of`` deals with it
+            return watched
+        self._known = now
+        return altered
+
+    # -- the end of the call
+
+    def check(self, value: Any, version: int) -> None:
+        """Update the indexes, and raise if the call has broken one that is in force.
+
+        Only what this call has caused is refused, so that older rows never block it.
+        ``value`` is that of the attribute, or None unless the call has assigned or saved it.
+        """
+        self._collect()
+        self._update(is_final=True)
+        if not self._is_tracked(value):
+            self._check_replacement(value, version)
+        elif self._before:
+            for number, entries in enumerate(self._indexes.by_name.values()):
+                if self._may_refuse(entries, number, version):
+                    moved = {
+                        new[number]: key
+                        for key, new in self._filed.values()
+                        if new[number] != self._before[key][1][number]
+                    }
+                    self._enforce(entries, number, moved, self._row_of)
+
+    def _check_replacement(self, value: Any, version: int) -> None:
+        """Index the whole table again, and compare the result with the indexes before the call."""
+        old = self._indexes
+        if value is None or value is old.rows:
+            pending = self._pending or Pending({})
+            value = {key: self._row_of(key) for key in chain(old.rows, pending.added)}
+            value = {key: row for key, row in value.items() if row is not NO_ROW}
+        new = self._replacement = TableIndexes(self._catalog.plan, self._table, value)
+        self._rewind(self._before, self._noted_count)
+        for number, (name, entries) in enumerate(new.by_name.items()):
+            if self._may_refuse(entries, number, version):
+                earlier = {entry for entry, _ in old.by_name[name].blocks.items()}
+                moved = {
+                    entry: key for entry, key in entries.blocks.items() if entry not in earlier
+                }
+                if entries.omitted > old.by_name[name].omitted:
+                    definition = entries.definition
+                    broken = (
+                        key for key in value if definition.entry_of(key, value[key]) == BROKEN
+                    )
+                    moved[BROKEN] = next(broken)
+                self._enforce(entries, number, moved, value.get)
+
+    def _may_refuse(self, entries: Entries, number: int, version: int) -> bool:
+        is_suspect = (
+            entries.omitted or entries.duplicates or entries.forms is not self._forms[number]
+        )
+        return bool(is_suspect) and entries.definition.is_in_force(version)
+
+    def _enforce(
+        self, entries: Entries, number: int, moved: dict[bytes, Any], row_of: Callable[[Any], Any]
+    ) -> None:
+        """Raise if the rows that have got some new entries break an index."""
+        definition = entries.definition
+        if BROKEN in moved:
+            raise definition.error_for(moved[BROKEN], row_of(moved[BROKEN]))
+        if conflict := entries.forms.conflict(self._forms[number]):
+            raise TypeError(f"the index {definition.name} cannot order its rows: {conflict}")
+        if entries.duplicates and definition.key is not None:
+            for entry in sorted(moved.keys() - NO_ENTRIES):  # all members must name the same key
+                if entries.is_duplicate(entry, moved[entry]):
+                    key = definition.key(row_of(moved[entry]))
+                    raise Refusal(
+                        f"the unique index {definition.name} already has the key {key!r:.80}"
+                    )
+
+    def commit(self, rows: Mapping[Any, Any]) -> None:
+        """Note the entries and the parts of the changed rows, which the table has now."""
+        seen = self._journal.seen
+        del self._journal  # its steps refer to this object
+        indexes = self._catalog.tables[self._table] = self._replacement or self._indexes
+        indexes.rows = rows
+        indexes.size = len(rows)
+        if self._written:
+            indexes.written = []
+        holders = indexes.holders
+        if holders is None or self._replacement or not self._watched:
+            return
+        indexes.is_stale = True  # in case of a ``MemoryError``
+        replaced = (mutable_parts(row) for _, row in self._written if row is not NO_ROW)
+        holders.unlink(self._watched, chain(seen, map(id, chain(*replaced))))
+        for key, entries in self._filed.values():
+            if key in rows:
+                holders.link(key, rows[key])
+                indexes.filed[key] = blocks.pack(entries)
+            else:
+                indexes.filed.pop(key, None)
+        indexes.is_stale = False
+
+
+class _Probe:
+    """Finds the key object that a dict holds, which may be 1.5 where a call has written 1.50."""
+
+    __slots__ = ("key",)
+
+    def __init__(self, key: Any) -> None:
+        self.key = key
+
+    def __hash__(self) -> int:
+        return hash(self.key)
+
+    def __eq__(self, stored: object) -> bool:
+        is_equal = bool(stored == self.key)
+        if is_equal:
+            self.key = stored
+        return is_equal
+
+
+def _own_key(rows: Mapping[Any, Any], key: Any) -> Any:
+    probe = _Probe(key)
+    rows.get(probe)
+    return probe.key
