@@ -13,10 +13,12 @@ import pydantic
 import pytest
 
 from clusterconsensus import Machine
+from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.feature_levels import FEATURE_LEVEL, LINKS_LEVEL
 from clusterconsensus.machine.base import snapshot_at, snapshot_steps
 from clusterconsensus.machine.digests import graphs
 from clusterconsensus.machine.snapshots import encoder, links
+from clusterconsensus.runtime.offline_applier import OfflineApplier
 from tests.machine.helpers import holding, restarted
 from tests.machine.test_digest import digests, of, run_steps, shared_differences
 
@@ -254,6 +256,22 @@ def test_previous_level_gets_no_links_and_nothing_that_its_release_cannot_load()
     assert b"(rows)" not in snapshot_at(machine, OLD_LEVEL)
     with pytest.raises(TypeError, match=r"Holder\.value is nested more than 300 levels"):
         snapshot_at(holding(Plain, thread(Plain, 400)[399]), OLD_LEVEL)
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_member_saves_an_initial_state_for_the_previous_release_if_it_can(is_prepared):
+    def captured(machine):
+        applier = OfflineApplier(machine, MsgpackCodec())
+        while is_prepared and not applier.prepare_capture():
+            pass
+        state = applier.capture().state
+        data = b"".join(state) if is_prepared else state
+        assert graph(installed(type(machine)(), data).value) == graph(machine.value)
+        return data
+
+    assert b"(rows)" not in captured(holding(list[Order], [Order(Account("ada"))] * 2))
+    assert b"(rows)" in captured(holding(dict[int, Plain], thread(Plain, 5)))
+    captured(holding(Any, frozendict(a=(1, 2))))
 
 
 @pytest.mark.essential
