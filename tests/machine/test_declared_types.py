@@ -1,7 +1,9 @@
 """A type works on every path that a value can take, or is refused where it is declared."""
 
 import re
+from dataclasses import dataclass
 from decimal import Decimal
+from functools import cached_property
 from types import FunctionType, MappingProxyType
 from typing import Any, ClassVar, Final
 
@@ -231,7 +233,18 @@ def test_final_attribute_that_can_change_is_refused_and_a_class_variable_is_not(
     check_machine(Constant())
 
 
-@pytest.mark.parametrize("value", [7, frozendict(a=(Decimal(1),)), re.compile("a"), Handmade])
+@dataclass(frozen=True)
+class Tariff:
+    cents: int
+
+    @cached_property
+    def euros(self):
+        return self.cents / 100
+
+
+@pytest.mark.parametrize(
+    "value", [7, frozendict(a=(Decimal(1),)), re.compile("a"), Handmade, Tariff(5)]
+)
 def test_final_constant_is_accepted(value):
     class Constant(Machine):
         rates: Final = value

@@ -22,6 +22,7 @@ from uuid import UUID
 import msgspec
 
 from clusterconsensus.codec.records import (
+    has_frozen_fields,
     is_frozen,
     is_named_tuple,
     is_record,
@@ -188,12 +189,16 @@ def is_text_type(cls: object) -> bool:
 
 
 def mutable_part(value: object) -> object:
-    """Return a mutable container or record in a value, or None. Unknown types do not count."""
+    """Return a mutable container or record in a value, or None.
+
+    Unknown types do not count, nor do the cached properties of a frozen record.
+    """
     seen = {id(value)}
     pending = [value]
     for each in pending:  # the list grows
         kind = kind_of(type(each))
-        if kind.is_mutable and kind.shape is not Shape.UNKNOWN:
+        is_frozen_record = kind.shape is Shape.RECORD and has_frozen_fields(type(each))
+        if kind.is_mutable and kind.shape is not Shape.UNKNOWN and not is_frozen_record:
             return each
         new = {id(part): part for part in kind.parts(each) if id(part) not in seen}
         seen.update(new)
