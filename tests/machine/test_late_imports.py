@@ -107,6 +107,12 @@ def test_edit_behind_an_import_changes_the_program(project, header, statement, e
     assert ("fees" in project.loaded()) == (header == "import APP.fees")
 
 
+def test_standard_class_under_its_own_name_keeps_the_identity_of_earlier_releases(project):
+    project.write(model=model("from decimal import Decimal", "", "int(Decimal(1))"))
+    shop = project.load("model").Shop()
+    assert identity(project) == (fingerprint(shop, coverage=0), program_of(shop, coverage=0))
+
+
 def test_late_import_of_a_library_keeps_the_identity_of_earlier_releases(project):
     project.write(model=model("lazy import pytest, absent", "import json", "pytest, absent, json"))
     shop = project.load("model").Shop()
@@ -152,6 +158,12 @@ class Tags(frozenset): ...
         "operator.itemgetter(#)",
         "string.Template('#')",
         "lambda items: items[:#]",
+        "[*range(1500), #]",
+        "{key: # if key == 1500 else 0 for key in range(2000)}",
+        "[None, int, float][#]",
+        "{'tea': [None, str.upper, str.lower][#]}",
+        "[None, uuid.uuid3, uuid.uuid5][#]",
+        "type('Rules', (), {'convert': [None, int, float][#]})",
     ],
 )
 def test_edit_of_a_constant_of_any_type_changes_the_program(project, constant):

@@ -3,6 +3,7 @@
 That function cannot grow, because the stored checksums of defaults depend on it.
 """
 
+import sys
 from array import array
 from collections import ChainMap, UserDict, UserList, UserString
 from collections.abc import Callable, Iterable
@@ -10,10 +11,11 @@ from contextlib import suppress
 from datetime import datetime, tzinfo
 from decimal import Context
 from enum import Enum
+from itertools import islice
 from operator import attrgetter, itemgetter, methodcaller
 from string import Template
 from struct import Struct
-from types import FunctionType
+from types import FunctionType, MethodDescriptorType
 from typing import Any
 
 import msgspec
@@ -27,6 +29,7 @@ from clusterconsensus.runtime.versions.replay.walk import (
     is_constant,
     is_scalar,
     is_third_party,
+    names_in,
     parts_of,
     without_addresses,
 )
@@ -48,6 +51,9 @@ _CONTENTS: dict[Any, Callable[[Any], object]] = {
 
 _GENERATORS = ("clusterconsensus", "enum", "attr")
 """These packages put objects of their own into the application's classes."""
+
+_MAX_CONSTANT_ITEMS = 100_000
+"""Limits the time of a start, because the initial state counts too."""
 
 _WHOLE_SECONDS = (0, 999_999)
 """A datetime with other microseconds was read from a clock, and differs at every start."""
@@ -80,10 +86,43 @@ def _content_of(value: Any, package: str) -> Iterable[Any]:
         orders = [_order_of(each, package, {id(value): (value, b"")}) for each in others]
         pairs = sorted(zip(orders, others, strict=True), key=itemgetter(0))
         return _summary([part for pair in pairs for part in pair])
+    if cls in (list, tuple) and len(value) > MAX_ITEMS:  # also the items of a dict
+        return [
+            hash_of(list(map(ascii, filter(is_constant, value[MAX_ITEMS:_MAX_CONSTANT_ITEMS]))))
+        ]
     is_listed = kind.shape is Shape.RECORD or issubclass(cls, list | tuple | dict)
     if cls in KNOWN_CONTAINERS or (is_walked and is_listed):
         return ()
     return _summary(list(kind.parts(value)))
+
+
+def aliased_names(owner: FunctionType | type) -> list[str]:
+    """Return the standard classes and functions that a function or class knows by other names.
+
+    An example is ``ROUND = statistics.mean``. The code itself has the names of all others.
+    """
+    if isinstance(owner, type):
+        scope = {name: each for name, each in vars(owner).items() if not name.startswith("_")}
+    else:
+        scope = {name: owner.__globals__.get(name) for name in names_in(owner.__code__)}
+    return [
+        each.__qualname__
+        for name, value in scope.items()
+        for each in _items_or_itself(value)
+        if _is_standard_code(each) and each.__name__ != name
+    ]
+
+
+def _items_or_itself(value: Any) -> list[Any]:
+    if type(value) in (dict, frozendict):
+        return list(islice(value.values(), MAX_ITEMS))
+    return list(value[:MAX_ITEMS]) if type(value) in (list, tuple) else [value]
+
+
+def _is_standard_code(value: Any) -> bool:
+    owner = value.__objclass__ if type(value) is MethodDescriptorType else value
+    is_code = issubclass(type(owner), type | FunctionType)
+    return is_code and str(owner.__module__).partition(".")[0] in sys.stdlib_module_names
 
 
 def _summary(parts: list[Any]) -> Iterable[Any]:
