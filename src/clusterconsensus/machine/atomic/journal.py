@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from clusterconsensus.codec.kinds import CONTAINERS, MUTABLE_CONTAINERS
 from clusterconsensus.machine.atomic.columns import BulkSaver, Columns, bulk_saver_of
 from clusterconsensus.machine.atomic.layouts import LAYOUTS, Layouts, Step, restorer_of
+from clusterconsensus.machine.atomic.observers import Observer
 
 T = TypeVar("T")
 
@@ -30,7 +31,7 @@ class Journal:
     """The steps that undo one call."""
 
     __slots__ = (
-        *("costs", "given", "is_closed", "layouts"),
+        *("costs", "given", "is_closed", "layouts", "observers"),
         *("reads_ahead", "savepoint", "seen", "steps"),
     )
 
@@ -47,6 +48,8 @@ class Journal:
         """The work of saving each attribute."""
         self.savepoint: Journal | None = None
         """While an inner call can be undone by itself, its journal. That saves everything again."""
+        self.observers: tuple[Observer, ...] = ()
+        """The snapshot or digest that is in progress, if any."""
         self.is_closed = False
 
     def save(self, value: T, attribute: str) -> T:
@@ -146,6 +149,12 @@ class Journal:
             else:
                 return value
             self.costs[attribute] = self.costs.get(attribute, 0) + len(items)
+        return value
+
+    def show(self, value: T, attribute: str) -> T:
+        """Show the observers a value before the call gets or removes it. Return it."""
+        for observer in self.observers:
+            observer.on_value(value, attribute)
         return value
 
     def undo(self, start: int = 0) -> None:

@@ -28,6 +28,7 @@ from clusterconsensus.machine.digests.encoding import (
     representative,
     tagged,
 )
+from clusterconsensus.machine.readings.earlier_state import StoppedState
 from clusterconsensus.machine.snapshots.links import by_type
 from clusterconsensus.util.checksum import small_crc32 as crc32
 
@@ -49,7 +50,8 @@ type _Group = tuple[dict[int, int], list[_Parts]]
 class Graph:
     """The values of one column. Each method yields the cost of the work that it has done."""
 
-    def __init__(self, column: Column) -> None:
+    def __init__(self, column: Column, state: StoppedState) -> None:
+        self._state = state
         self._column = column
         self._hashes: dict[int, bytes] = {}
         """By id, the encoded hash of each object that reaches no cycle."""
@@ -64,7 +66,7 @@ class Graph:
         hashes = []
         for value, location in zip(values, locations, strict=True):
             if is_scalar(type(value)):
-                hashes.append(crc32(_encoded([value])[0], location))
+                hashes.append(crc32(_encoded(self._state, [value])[0], location))
             elif id(value) in self._hashes:
                 hashes.append(crc32(self._hashes[id(value)], location))
             else:
@@ -107,7 +109,9 @@ class Graph:
                 seen.update(new)
                 yield len(batch)
                 for _, objects in by_type(list(new.values()), list(map(type, new.values()))):
-                    groups.append((yield from _take_apart(objects, self._column.layouts)))
+                    groups.append(
+                        (yield from _take_apart(self._state, objects, self._column.layouts))
+                    )
             layer = [parts for _, columns in groups[earlier_count:] for _, _, parts in columns]
         waiting: dict[int, tuple[int, _Edges]] = {}
         while groups:
@@ -157,14 +161,16 @@ class Graph:
             yield PART_COST * (1 + len(edges))
 
 
-def _take_apart(objects: list[Any], layouts: set[str]) -> Generator[int, None, _Group]:
+def _take_apart(
+    state: StoppedState, objects: list[Any], layouts: set[str]
+) -> Generator[int, None, _Group]:
     """Sum the kind and the scalars of each of some objects of one type, and list their other parts.
 
     The layout of a record, and of one in a key, is added to ``layouts``.
     """
     totals = dict.fromkeys(map(id, objects), _layout(type(objects[0]))[0])
     others: list[_Parts] = []
-    for column in _columns(objects, layouts):
+    for column in _columns(state, objects, layouts):
         types = list(map(type, column[2]))
         classes = set(types)
         for cls in classes:
@@ -175,7 +181,7 @@ def _take_apart(objects: list[Any], layouts: set[str]) -> Generator[int, None, _
             if not is_scalar(cls):
                 others.append((owners, steps, parts))
                 continue
-            encoded = _encoded(parts)
+            encoded = _encoded(state, parts)
             for owner, checksum in zip(owners, map(crc32, encoded, steps), strict=True):
                 totals[owner] += checksum * checksum
             yield sum(map(len, encoded)) // BYTES_PER_COST
@@ -183,7 +189,7 @@ def _take_apart(objects: list[Any], layouts: set[str]) -> Generator[int, None, _
     return totals, others
 
 
-def _columns(objects: list[Any], layouts: set[str]) -> Iterator[_Parts]:
+def _columns(state: StoppedState, objects: list[Any], layouts: set[str]) -> Iterator[_Parts]:
     """Yield the parts of objects of one type, in batches."""
     cls: type = type(objects[0])
     ids = list(map(id, objects))
@@ -191,19 +197,20 @@ def _columns(objects: list[Any], layouts: set[str]) -> Iterator[_Parts]:
     if fields:
         layouts.add(layout)
         for step, name in fields:
-            yield ids, [step] * len(ids), column_of(name, objects)
+            yield ids, [step] * len(ids), column_of(name, state.earlier(objects))
         return
-    sizes = list(map(len, objects))
+    sizes = list(map(len, state.earlier(objects)))
     owners = chain.from_iterable(map(repeat, ids, sizes))
-    parts: Iterator[Any] = chain.from_iterable(objects)
+    parts: Iterator[Any] = chain.from_iterable(map(state.stable, objects))
     steps: Iterator[int] = chain.from_iterable(map(range, sizes))
     if (shape := kind_of(cls).shape) is not Shape.SEQUENCE:
         steps = (
-            crc32(encode_key(key, layouts, is_exact=False, has_all_kinds=True)) for key in parts
+            crc32(encode_key(state.whole(key), layouts, is_exact=False, has_all_kinds=True))
+            for key in parts
         )
         parts = repeat(None)
     if shape is Shape.MAPPING:
-        parts = chain.from_iterable(each.values() for each in objects)
+        parts = chain.from_iterable(state.stable(each).values() for each in objects)
     while batch := list(islice(owners, BATCH_PARTS)):
         yield batch, list(islice(steps, len(batch))), list(islice(parts, len(batch)))
 
@@ -217,11 +224,13 @@ def _layout(cls: type) -> tuple[int, str, list[tuple[int, str]]]:
     return crc32(tagged(layout[0])), layout[0], [(crc32(tagged(name)), name) for name in names]
 
 
-def _encoded(scalars: list[Any]) -> list[bytes]:
+def _encoded(state: StoppedState, scalars: list[Any]) -> list[bytes]:
     """Encode scalars of one type. Equal ones have equal bytes, since a deque may hold either."""
     if type(scalars[0]) in EXACT and type(scalars[0]) is not bool:
         with suppress(*PACK_ERRORS):
             return list(map(pack, scalars))
+    if type(scalars[0]) is bytearray:  # the only scalar that can change
+        scalars = state.earlier(scalars)
     return list(map(encode_scalar, map(representative, scalars)))
 
 

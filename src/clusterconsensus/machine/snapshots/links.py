@@ -10,7 +10,7 @@ from collections.abc import Buffer, Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, lru_cache
 from inspect import getattr_static
-from itertools import batched, chain
+from itertools import batched, chain, compress
 from types import GenericAlias, MemberDescriptorType
 from typing import Any, get_args
 
@@ -22,6 +22,7 @@ from clusterconsensus.codec.deep_decode import KeyMap, decode_nested
 from clusterconsensus.codec.kinds import ABSTRACT, LEAVES, MAPPINGS, SEQUENCES, Shape, kind_of
 from clusterconsensus.codec.records import column_of, field_names, force_setattr, is_attrs, is_model
 from clusterconsensus.machine.fields import record_fields, record_types_in, types_in
+from clusterconsensus.machine.readings.earlier_state import StoppedState
 from clusterconsensus.machine.snapshots.metadata import Schema
 from clusterconsensus.machine.snapshots.passive_models import is_passive_model
 from clusterconsensus.machine.snapshots.shapes import has_code, is_passive_record
@@ -35,7 +36,7 @@ LINK = struct.Struct(">HI")
 _LINK_CODE = 76
 """The MessagePack extension type of a link."""
 
-_MODEL_SLOTS = ("__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__")
+MODEL_SLOTS = ("__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__")
 
 
 def linkable_classes(annotations: Collection[Any]) -> list[type]:
@@ -113,7 +114,8 @@ class LinkedClasses:
 class Links:
     """The linked records of one snapshot that is being written."""
 
-    def __init__(self, linked: LinkedClasses) -> None:
+    def __init__(self, linked: LinkedClasses, state: StoppedState) -> None:
+        self._state = state
         self.linked = linked
         self.by_id: dict[int, Ext] = {}
         """The link for each of the records."""
@@ -155,15 +157,19 @@ class Links:
         names = () if is_container else self.linked.fields_of(cls)
         if not (is_container or names or cls in self.linked.classes):
             return []
-        values = self._unsearched(cls, list(filter(len, values)) if is_container else values)
+        state = self._state
+        if is_container:
+            values = list(compress(values, map(len, state.earlier(values))))
+        values = self._unsearched(cls, values)
         for each in values if is_deep else ():
             self._add_row(each)
         if not values:
             return []
         if issubclass(cls, MAPPINGS):
-            return [chain.from_iterable(each.values() for each in values)]
+            return [chain.from_iterable(state.stable(each).values() for each in values)]
         if is_container:
-            return [chain.from_iterable(values)]
+            return [chain.from_iterable(map(state.stable, values))]
+        values = state.earlier(values)
         return [column_of(name, values) for name in names]
 
     def _unsearched(self, cls: type, values: list[Any]) -> list[Any]:
@@ -191,7 +197,7 @@ class Links:
             link = LINK.pack(self._numbers.setdefault(type(record), len(self._numbers)), len(rows))
             self.by_id[id(record)] = Ext(_LINK_CODE, link)
             self.records[link] = record
-            rows.append(_copied(record))
+            rows.append(_copied(self._state.stable(record)))
 
     def cut(self, value: Any) -> Any:
         """Return a value that is encoded like this one, but with links for their records."""
@@ -226,20 +232,21 @@ def decode_plain(data: bytes | memoryview, resolve: Callable[[bytes], Any] | Non
         is_link = code == _LINK_CODE and len(content) == LINK.size
         return resolve(content) if resolve and is_link else Ext(code, content)
 
-    def resolved(plain: Any) -> Any:
-        if type(plain) is dict:
-            return {key: resolved(part) for key, part in plain.items()}
-        if type(plain) is list:
-            return list(map(resolved, plain))
-        return extension(plain.code, plain.data) if type(plain) is Ext else plain
-
     try:
         return msgspec.msgpack.decode(data, ext_hook=extension)
     except (msgspec.DecodeError, TypeError) as error:
         if "hashable" not in str(error):
             raise
     # A record that is a dict's key would become a dict. ``KeyMap`` makes that hashable.
-    return resolved(decode_nested(bytes(data), KeyMap))
+    return _with_extensions(decode_nested(bytes(data), KeyMap), extension)
+
+
+def _with_extensions(plain: Any, extension: Callable[[int, Buffer], Any]) -> Any:
+    if type(plain) is dict:
+        return {key: _with_extensions(part, extension) for key, part in plain.items()}
+    if type(plain) is list:
+        return [_with_extensions(part, extension) for part in plain]
+    return extension(plain.code, plain.data) if type(plain) is Ext else plain
 
 
 def empty_record(cls: Any) -> Any:
@@ -260,7 +267,7 @@ def fill(record: Any, source: Any) -> None:
 
 @lru_cache(maxsize=1024)
 def _slots_of(cls: type) -> tuple[str, ...]:
-    names = _MODEL_SLOTS if is_model(cls) else field_names(cls) or ()
+    names = MODEL_SLOTS if is_model(cls) else field_names(cls) or ()
     return tuple(
         name for name in names if type(getattr_static(cls, name, None)) is MemberDescriptorType
     )

@@ -1,11 +1,12 @@
 """Encodes the attributes of a snapshot with their linked records, and collects their metadata."""
 
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from typing import Any
 
 from clusterconsensus.codec.models import decode_as, encode
 from clusterconsensus.machine.codes import tables_of
+from clusterconsensus.machine.readings.earlier_state import StoppedState
 from clusterconsensus.machine.snapshots.clock_checks import ObservedDecoder
 from clusterconsensus.machine.snapshots.corrections import Form
 from clusterconsensus.machine.snapshots.encoder import Encoder
@@ -34,18 +35,18 @@ class Saver:
     def __init__(
         self,
         owner: str,
-        values: Mapping[str, Any],
+        state: StoppedState,
         form: Form,
         linked: LinkedClasses,
         *,
         with_codes: bool,
     ) -> None:
-        self.encoder = Encoder(form)
-        self.links = Links(linked)
+        self.encoder = Encoder(form, state)
+        self.links = Links(linked, state)
         self.metadata: dict[str, Metadata] = {}
         """That of each attribute so far, including the hidden ones."""
         self._owner = owner
-        self._values = dict(values)
+        self._values = dict(state.values)
         self._form = form
         self._with_codes = with_codes
 

@@ -18,14 +18,20 @@ class PauseWarning:
         self._parts = parts
         self._due_at = -math.inf
 
-    def on_pause(self, seconds: float) -> None:
-        """Warn, at most daily, if a snapshot of a custom state has held calls for too long."""
+    def on_pause(self, seconds: float, reason: str = "") -> None:
+        """Warn, at most daily, if a snapshot of a custom state has held calls for too long.
+
+        ``reason`` is why atomic calls could not go on.
+        """
         applier = self._parts.applier
         if seconds <= LONG_PAUSE_SECONDS or applier.is_built_in or applier.clock() < self._due_at:
             return
         self._due_at = applier.clock() + INTERVAL_SECONDS
         self._parts.logger.warning(
-            "a snapshot held this member's calls for %s: %s", duration(seconds), self._remedy()
+            "a snapshot held this member's calls for %s%s: %s",
+            duration(seconds),
+            reason and f", because {reason}",
+            self._remedy(),
         )
 
     def _remedy(self) -> str:

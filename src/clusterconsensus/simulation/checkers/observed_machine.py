@@ -5,12 +5,19 @@ applier reports the changes and the installed snapshots.
 """
 
 from collections.abc import Callable
+from random import Random
 
 from clusterconsensus.calls import outcomes
 from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.runtime.replicated_data import Installed
 from clusterconsensus.simulation.checkers.instrumented_state import RAISES, InstrumentedState
 from clusterconsensus.state import Context
+
+
+def reading_pauses(rng: Random) -> list[float]:
+    """Return pauses for the steps of a snapshot or a digest, so that calls run between them."""
+    longest_seconds = rng.choice((0.002, 0.02, 0.1))
+    return [rng.uniform(0, longest_seconds) for _ in range(rng.randint(1, 6))]
 
 
 def observe(

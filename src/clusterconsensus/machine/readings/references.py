@@ -1,0 +1,267 @@
+"""Finds the objects of a state that a call could reach without ``self``.
+
+The rule: an object is *exposed* if it has a weak reference, or more strong ones than the state
+accounts for. That covers every global variable, cache and thread, without searching any.
+"""
+
+import gc
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Collection, Container, Generator, Iterable, Iterator, Mapping
+from itertools import accumulate, batched, chain, compress, repeat
+from sys import getrefcount
+from typing import Any
+from weakref import getweakrefcount
+
+from clusterconsensus.codec.kinds import CONTAINERS, kind_of, mutable_part
+from clusterconsensus.machine.atomic.layouts import LAYOUTS, slots_of
+from clusterconsensus.machine.indexes.catalog import SLOT, Catalog, TableIndexes
+from clusterconsensus.machine.readings.watch import Watch
+from clusterconsensus.util.memory import release_soon
+
+STEP_OBJECTS = 4_000
+
+_HAS_GC = 1 << 14
+"""The bit in ``__flags__`` of the classes whose references the garbage collector can list."""
+
+
+def references_of(owners: list[Any]) -> list[Any]:
+    """Return an item for each reference that some objects hold."""
+    found = gc.get_referents(*owners)
+    for cls in set(map(type, owners)):
+        if not cls.__flags__ & _HAS_GC:  # such as a Struct with ``gc=False``
+            records = [each for each in owners if type(each) is cls]
+            for slot in slots_of(cls):
+                found += map(getattr, records, repeat(slot.__name__), repeat(None))
+    return found
+
+
+def without_atoms(values: list[Any]) -> list[Any]:
+    """Return the values that can change, or can refer to others."""
+    if LAYOUTS.atoms.issuperset(map(type, values)):
+        return []
+    return list(compress(values, map(LAYOUTS.__getitem__, map(type, values))))
+
+
+def _counts_of(objects: list[Any]) -> list[int]:
+    """Return the number of references to each object, apart from one for the list."""
+    objects.append(object())  # it shows the count of an object that only the list refers to
+    counts = list(map(getrefcount, objects))
+    objects.pop()
+    return list(map(counts.pop().__rsub__, counts))
+
+
+def _can_change(value: Any) -> bool:
+    return kind_of(type(value)).is_mutable or mutable_part(value) is not None
+
+
+def _indexed_tables(machine: object) -> list[TableIndexes]:
+    catalog: Catalog | None = getattr(machine, SLOT, None)
+    return [*catalog.tables.values()] if catalog else []
+
+
+class Census:
+    """A count of the references within a state, in short steps. Calls may run between them.
+
+    Arguments:
+        skipped: The ids of the objects that are neither counted nor entered. It may grow.
+        unentered_ids: Those of the objects whose references the caller passes to ``note`` itself.
+    """
+
+    def __init__(self, skipped: Container[int], unentered_ids: Collection[int] = ()) -> None:
+        self._unentered_ids = unentered_ids
+        self._skipped = skipped
+        self._unvisited: list[Any] = []
+        self._shared: dict[int, Any] = {}
+        """By id, the objects that have more than one reference."""
+        self._unexplained: dict[int, int] = {}
+        """By id, how many of those references were not found yet."""
+
+    @property
+    def exposed(self) -> list[Any]:
+        """The exposed objects, once all parts of the state have been counted."""
+        return list(map(self._shared.__getitem__, self._unexplained))
+
+    def close(self) -> None:
+        """Let go of all objects."""
+        held = [self._unvisited, self._shared]
+        self._unvisited, self._shared = [], {}
+        release_soon(held)
+
+    def note(self, references: list[Any], weight: int = 1) -> Iterator[None]:
+        """Count and empty a list that has an item for each of some references of the state.
+
+        With a ``weight`` of 2, each item also stands for a reference from a copy of its owner.
+        """
+        first_met: set[int] = set()
+        """The objects whose counts include the references from this list."""
+        while references:
+            batch = without_atoms(references[-STEP_OBJECTS:])
+            del references[-STEP_OBJECTS:]
+            if batch:
+                self._note_batch(batch, weight, first_met)
+            del batch
+            yield
+
+    def visit(self) -> Iterator[None]:
+        """Count the references within all objects that have been noted, and within their parts."""
+        while self._unvisited:
+            owners = self._unvisited[: -STEP_OBJECTS // 4 : -1]
+            if not CONTAINERS.keys().isdisjoint(map(type, owners)):
+                sizes = list(
+                    accumulate(len(each) if type(each) in CONTAINERS else 0 for each in owners)
+                )
+                del owners[bisect_left(sizes, STEP_OBJECTS) + 1 :]
+            del self._unvisited[-len(owners) :]
+            for ids in (self._skipped, self._unentered_ids):
+                if any(map(ids.__contains__, map(id, owners))):
+                    owners = [each for each in owners if id(each) not in ids]
+            # ``owners`` stay alive meanwhile, so that their references remain.
+            yield from self.note(references_of(owners))
+
+    def excuse_indexes(self, machine: object) -> Iterator[None]:
+        """Count the references from a machine's indexes, through which no call changes anything."""
+        for indexes in _indexed_tables(machine):
+            self._explain(id(indexes.rows), 1)
+            shared = [*indexes.holders.shared.values()] if indexes.holders else []
+            for batch in batched(shared, STEP_OBJECTS // 4, strict=False):
+                for part in without_atoms([part for each in batch for part in each.content]):
+                    self._explain(id(part), 1)
+                yield
+
+    def _note_batch(self, batch: list[Any], weight: int, first_met: set[int]) -> None:
+        skipped = self._skipped
+        counts = _counts_of(batch)
+        is_plain = counts.count(weight) == len(counts) and not any(map(getweakrefcount, batch))
+        if is_plain and not any(map(skipped.__contains__, map(id, batch))):
+            self._unvisited += batch
+            return
+        is_frozen = not any(kind_of(cls).is_mutable for cls in set(map(type, batch)))
+        if is_frozen and not without_atoms(references_of(batch)):
+            return  # such as the keys of a table, which an index refers to
+        for each, count in zip(batch, counts, strict=True):
+            key = id(each)
+            if key in self._shared:
+                self._explain(key, weight + (key in first_met))
+            elif key not in skipped:
+                unexplained = count + getweakrefcount(each) - weight
+                if unexplained > 0:
+                    if not _can_change(each):
+                        continue
+                    self._shared[key] = each
+                    self._unexplained[key] = unexplained
+                    first_met.add(key)
+                self._unvisited.append(each)
+
+    def _explain(self, key: int, count: int) -> None:
+        if (rest := self._unexplained.pop(key, 0) - count) > 0:
+            self._unexplained[key] = rest
+
+
+class Survey(Watch):
+    """A search for the exposed objects of a machine, whose calls go on.
+
+    A call may expose any object that it uses, also one that has been counted. Such an object stays
+    a *suspect* unless it has only one reference afterwards.
+    """
+
+    def __init__(self, machine: object) -> None:
+        super().__init__(machine)
+        self._machine = machine
+        self._known_values = dict(vars(machine))
+        """The attributes after the last call."""
+        self._suspects: dict[int, Any] = {}
+        self._recent: dict[int, Any] = {}
+        """The objects that calls have used since the last step."""
+        self._taken: list[tuple[Any, str]] = []
+        """The values that the current call has got, with their attributes."""
+        self._met: set[int] = set()
+        """The ids of the objects that have been looked into since the call began or ended."""
+        self._census = Census(self._suspects)
+
+    def steps(self) -> Generator[None]:
+        """Search in short steps. After a failure, ``finish`` raises."""
+        try:
+            yield from self._search()
+        except Exception as error:
+            self.spoil(f"the state could not be searched ({type(error).__name__})")
+
+    def _search(self) -> Iterator[None]:
+        census = self._census
+        attributes = census.note([*self._known_values.values()], weight=2)
+        for _ in chain(attributes, census.visit(), census.excuse_indexes(self._machine)):
+            yield
+            self._sift_recent()
+        # The census itself has referred to some of these, and calls have removed references.
+        doubtful = [*self._suspects.values(), *census.exposed]
+        self._suspects.clear()
+        census.close()
+        while doubtful:
+            self._recent.update((id(each), each) for each in doubtful[-STEP_OBJECTS:])
+            del doubtful[-STEP_OBJECTS:]
+            self._sift_recent()
+            yield
+
+    def finish(self) -> list[Any]:
+        """Stop observing, and return all objects that may be exposed now.
+
+        Raises:
+            SpoiledError: a call has used too many objects.
+        """
+        try:
+            self._sift_recent()
+            return list(self._suspects.values())
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Stop observing, and let go of all objects."""
+        super().close()
+        self._census.close()
+        self._suspects.clear()
+        self._recent.clear()
+        self._known_values = {}
+
+    def _sift_recent(self) -> None:
+        self.check()
+        objects = [each for key, each in self._recent.items() if key not in self._suspects]
+        self._recent.clear()
+        counts = _counts_of(objects)
+        known = Counter(map(id, self._known_values.values()))
+        known.update(id(each.rows) for each in _indexed_tables(self._machine))
+        for each, count in zip(objects, counts, strict=True):
+            if (count - known[id(each)] > 1 or getweakrefcount(each)) and _can_change(each):
+                self._suspects[id(each)] = each
+
+    # -- Observer
+
+    def on_value(self, value: Any, attribute: str) -> None:
+        """Note a value with the parts that it has before the call."""
+        if not self._problem and type(value) not in LAYOUTS.atoms:
+            self._taken.append((value, attribute))
+            super().on_value(value, attribute)
+
+    def on_table(self, rows: dict[Any, Any], attribute: str) -> None:
+        """Do nothing: a call never gets the dict itself."""
+
+    def on_call_ended(self, values: Mapping[str, Any], stored: Iterable[Any]) -> None:
+        """Note all that a call has used or stored, with the parts that it has now."""
+        taken, self._taken = self._taken, []
+        taken += zip(stored, repeat("a table"))
+        known, self._known_values = self._known_values, dict(values)
+        taken += [(value, name) for name, value in values.items() if known.get(name) is not value]
+        self._met.clear()
+        self._renew_allowance()
+        for value, attribute in taken:
+            super().on_value(value, attribute)
+        self._met.clear()
+        self._renew_allowance()
+
+    def _take(self, value: Any, attribute: str) -> None:
+        layer = without_atoms([value])
+        while unmet := {id(each): each for each in layer if id(each) not in self._met}:
+            for each in unmet.values():
+                self._charge(each)
+            self._met.update(unmet)
+            self._recent.update(unmet)
+            layer = without_atoms(references_of([*unmet.values()]))
