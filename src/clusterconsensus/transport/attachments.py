@@ -81,7 +81,7 @@ def attach(call: calls.Call, attachments: list[Attachment]) -> None:
     """Put the attachments back into a decoded submit; raises ``BadRequestError``."""
     for attachment in attachments:
         holder: Any = None
-        part = call.changes if isinstance(call, calls.Submit) else None
+        part: Any = call.changes if isinstance(call, calls.Submit) else None
         for index in attachment.path:
             holder = part
             part = holder[index] if isinstance(holder, list) and 0 <= index < len(holder) else None
