@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from clusterconsensus import Machine, Participant, Settings
+from clusterconsensus import Machine, Participant, Settings, Table
 from clusterconsensus.cli import main
 
 CALLERS = 64
@@ -25,7 +25,7 @@ class Order:
 
 
 class Shop(Machine):
-    orders: dict[int, Order] = {}  # noqa: RUF012
+    orders: Table[int, Order] = {}  # noqa: RUF012
 
     def place(self, number: int, customer: str, count: int) -> int:
         self.orders[number] = Order(customer, count)

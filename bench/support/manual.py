@@ -82,11 +82,10 @@ TABLES = (
         {
             "client": "a `Client`",
             "postgres": "PostgreSQL",
-            "baseline": "0.16.0",
-            "atomic": "an atomic class",
+            "baseline": "0.17.0",
             "tls": "with TLS",
             "large": "10 KB",
-            "large_baseline": "10 KB, 0.16.0",
+            "large_baseline": "10 KB, 0.17.0",
         },
         _CLASS_ROWS,
     ),

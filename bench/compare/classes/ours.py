@@ -21,7 +21,6 @@ CLUSTER = "accounts"
 class Remote(System):
     """A ``Client`` of three ``serve`` processes."""
 
-    state = f"{ours_service.__name__}:Accounts"
     has_tls = False
     name_width = 0
     """The length to which the name of an account is padded."""
@@ -78,7 +77,7 @@ class Remote(System):
             f"--members={','.join(map('='.join, self._members.items()))}",
             f"--directory={self.host.directory / name}",
             f"--client={self._listeners[name]}",
-            f"--state={self.state}",
+            f"--state={ours_service.__name__}:Accounts",
             f"--outbox-handlers={ours_service.__name__}:handlers",
             *(f"--{kind}={path}" for kind, path in self._tls_files(f"member-{name}").items()),
         )
@@ -98,12 +97,6 @@ class Remote(System):
         if master != SERVERS[0]:
             raise BenchError(f"the master has changed to {master} during the measurements")
         return [self._pids[master]]
-
-
-class Atomic(Remote):
-    """The same with an atomic class."""
-
-    state = f"{__package__}.ours_atomic_service:AtomicAccounts"
 
 
 class Encrypted(Remote):

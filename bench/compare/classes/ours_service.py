@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from bench.compare.classes import bank
-from clusterconsensus import Machine, OutboxHandler, outbox, query
+from clusterconsensus import Machine, OutboxHandler, Table, outbox, query
 
 
 @dataclass
@@ -18,9 +18,9 @@ class Payout:
     cents: int
 
 
-class Accounts(Machine):
-    accounts: dict[str, Account] = {}  # noqa: RUF012
-    unpaid: dict[str, Payout] = {}  # noqa: RUF012
+class Accounts(Machine, atomic_since=1):  # the baseline release is not atomic by default
+    accounts: Table[str, Account] = {}  # noqa: RUF012
+    unpaid: Table[str, Payout] = {}  # noqa: RUF012
 
     def deposit(self, account: str, cents: int) -> int:
         found = self.accounts.setdefault(account, Account())

@@ -19,8 +19,8 @@ SECONDS = 3.0
 QUICK_SECONDS = 0.3
 CALLS_SECONDS = 0.8
 """The duration of one measurement: in the stage ``classes``, in a quick run, in ``class_calls``."""
-BASELINE = "0.16.0"
-BASELINE_COMMIT = "87848b79"
+BASELINE = "0.17.0"
+BASELINE_COMMIT = "c8a685bd"
 TURN_TIMEOUT_SECONDS = 300.0
 UNITS = {
     "write": "ms",
@@ -58,7 +58,6 @@ CALL_VARIANTS = {
     "client": VARIANTS["client"],
     "postgres": VARIANTS["postgres"],
     "baseline": Variant("ours", "Remote", is_baseline=True),
-    "atomic": Variant("ours", "Atomic"),
     "tls": Variant("ours", "Encrypted"),
     "large": Variant("ours", "Large"),
     "large_baseline": Variant("ours", "Large", is_baseline=True),

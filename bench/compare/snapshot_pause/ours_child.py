@@ -15,11 +15,11 @@ from bench.compare.snapshot_pause.workload import (
 )
 from bench.engine.cluster.child import serve
 from bench.support.processes import Command, die_with_parent
-from clusterconsensus import Machine, Participant, Settings
+from clusterconsensus import Machine, Participant, Settings, Table
 
 
 class Shop(Machine):
-    orders: dict[int, Order] = {}  # noqa: RUF012
+    orders: Table[int, Order] = {}  # noqa: RUF012
 
     def fill(self) -> None:
         add_orders(self.orders)

@@ -1,5 +1,6 @@
 """The records and the pace of calls, which are the same for both libraries."""
 
+from collections.abc import MutableMapping
 from dataclasses import dataclass
 
 import msgspec
@@ -18,7 +19,7 @@ class Order:
     paid: int = 0
 
 
-def add_orders(orders: dict[int, Order]) -> None:
+def add_orders(orders: MutableMapping[int, Order]) -> None:
     """Add the next ``FILL_STEP`` orders, decoded from plain data that omits a default."""
     for number in range(len(orders), len(orders) + FILL_STEP):
         fields = {

@@ -15,7 +15,7 @@ from typing import Any
 from bench.engine.cluster.child import serve as serve_commands
 from bench.support.processes import BenchError, Command, die_with_parent
 from bench.support.workload import Load, closed_loop
-from clusterconsensus import Machine, Participant, query, timer
+from clusterconsensus import Machine, Participant, Table, query, timer
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 
@@ -24,7 +24,7 @@ CLUSTER = "service"
 
 class Seats(Machine):
     sold: int = 0
-    owners: dict[int, str] = {}  # noqa: RUF012
+    owners: Table[int, str] = {}  # noqa: RUF012
 
     def sell(self) -> int:
         self.sold += 1

@@ -17,7 +17,7 @@ import msgspec
 
 from bench.engine.cluster.child import serve as serve_commands
 from bench.support.processes import Command, die_with_parent
-from clusterconsensus import ConsensusError, Machine, Participant, TcpTransport, Tls, query
+from clusterconsensus import ConsensusError, Machine, Participant, Table, TcpTransport, Tls, query
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
 
@@ -28,7 +28,7 @@ SAMPLED_WATCHES = 100
 
 
 class Auction(Machine):
-    prices: dict[int, int] = {}  # noqa: RUF012
+    prices: Table[int, int] = {}  # noqa: RUF012
 
     def bid(self, lot: int) -> int:
         self.prices[lot] = self.prices.get(lot, 0) + 1
@@ -62,7 +62,7 @@ class Commands:
     def __init__(self, target: Participant[Any] | Client) -> None:
         self._target = target
         self._tasks: list[asyncio.Task[None]] = []
-        self._prices: dict[int, int] = {}
+        self._prices: Table[int, int] = {}
         """The latest result of each watch."""
         self._results = Results()
 

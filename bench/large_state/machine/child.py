@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from bench.engine.cluster.child import serve
 from bench.large_state.machine.run import MEMBERS, PATIENCE_SECONDS, Pause
 from bench.support.processes import BenchError, Command, die_with_parent
-from clusterconsensus import ConsensusError, Machine, Participant, Settings
+from clusterconsensus import ConsensusError, Machine, Participant, Settings, Table
 
 FILL_STEP = 2_000
 TICK_SECONDS = 0.005
@@ -48,7 +48,7 @@ class Order:
 
 
 class Shop(Machine):
-    orders: dict[str, Order] = {}  # noqa: RUF012
+    orders: Table[str, Order] = {}  # noqa: RUF012
 
     def place(self, count: int) -> int:
         """Add orders, and return the total of each."""
