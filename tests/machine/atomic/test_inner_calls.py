@@ -2,6 +2,8 @@
 
 # ruff: noqa: RUF012
 
+import os
+import sys
 from contextlib import suppress
 
 import pytest
@@ -9,7 +11,10 @@ import pytest
 from clusterconsensus import Context, Machine, Refusal, Table, outbox
 from clusterconsensus.feature_levels import UNDO_LEVEL
 from clusterconsensus.testing import with_context
+from tests.harness.commands import process_output
+from tests.harness.processes import ROOT
 from tests.participant.helpers import cluster, run
+from tests.system.cluster_lifecycle.releases import PREVIOUS, unpacked
 
 RUNS = []
 BILLS = [("bob", 10), ("nobody", 30), ("bob", 5)]
@@ -127,3 +132,44 @@ def test_call_through_apply_is_undone(bank):
 def test_outbox_keeps_only_the_item_of_the_failed_inner_call(bank):
     bank.report({"a": True, "b": False})
     assert (bank.unsent, bank.notes) == ({"a": ["x"]}, ["b leaves 1"])
+
+
+PROGRAM = """
+import contextlib, sys
+from clusterconsensus import ApplyError, Machine, Settings, Table, sync
+
+class Bank(Machine, atomic_since=1):
+    cents: Table[str, int] = {"ada": 100}
+    presets: Table[int, dict[str, int]] = {1: {"tea": 1}, 2: {"tea": 2}}
+    fees: Table[str, int] = {}
+
+    def transfer(self) -> None:
+        self.cents["ada"] -= 30
+        self.cents["nobody"] += 30
+
+    def pay_all(self) -> None:
+        with contextlib.suppress(KeyError):
+            self.transfer()
+
+    def activate(self, number: int) -> None:
+        self.fees = self.presets[number]
+
+options = {"members": {"a": "127.0.0.1:0"}, "settings": Settings(snapshot_on_close=False)}
+options["directory"] = sys.argv[1]
+with sync.Participant(cluster="c", member="a", state=Bank(), **options) as bank:
+    bank.call(Bank.pay_all, timeout=60)
+    with contextlib.suppress(ApplyError):
+        bank.call(Bank.activate, int(sys.argv[2]), timeout=60)
+    print(*bank.read(lambda state: (state.cents["ada"], state.fees["tea"])))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.needs("git")
+def test_log_of_the_last_release_keeps_its_half_call_and_its_copy(tmp_path, tmp_path_factory):
+    def books_after(source, preset):
+        command = [sys.executable, "-c", PROGRAM, tmp_path, preset]
+        return process_output(command, env=os.environ | {"PYTHONPATH": str(source)}).split()
+
+    assert books_after(unpacked(PREVIOUS.commit, tmp_path_factory), "1") == [b"70", b"1"]
+    assert books_after(ROOT / "src", "2") == [b"70", b"1"]
