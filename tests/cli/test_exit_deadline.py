@@ -1,4 +1,4 @@
-"""``serve`` obeys SIGTERM while its disk is stuck."""
+"""``serve`` obeys SIGTERM while its disk is stuck, or its closing snapshot is slow."""
 
 import os
 import sys
@@ -6,7 +6,9 @@ from contextlib import closing
 
 import pytest
 
+from clusterconsensus import Machine
 from tests.harness.commands import run_process
+from tests.harness.processes import ROOT
 from tests.participant.helpers import Ports
 from tests.support.patience import PATIENCE
 
@@ -41,3 +43,69 @@ def test_sigterm_ends_serve_during_startup_and_during_a_write(tmp_path, stuck_ca
         )
     assert done.returncode == 1
     assert "shutdown timed out" in done.stderr
+
+
+SLOW_SNAPSHOT = """
+import os, signal, sys, threading, time
+from clusterconsensus.cli import main
+from clusterconsensus.cli.commands import serve
+from clusterconsensus.runtime import replicated_data
+from clusterconsensus.runtime.snapshots import snapshotter
+from clusterconsensus.storage.snapshot_store import SnapshotStore
+
+aclose, how = snapshotter.Snapshotter.aclose, sys.argv[1]
+
+def endless_steps(*_):
+    while True:
+        time.sleep(60 if how == "blocked step" else 0.01)
+        yield
+
+async def slow_close(self, *, take):
+    if how == "stuck disk":
+        SnapshotStore.write = lambda *_: threading.Event().wait()
+    else:
+        replicated_data.snapshot_steps = endless_steps
+    await aclose(self, take=take)
+
+def stop_when_applied(self, take_if_due=snapshotter.Snapshotter.take_if_due):
+    take_if_due(self)
+    if self._applier.applied > self._baseline_seq:
+        snapshotter.Snapshotter.take_if_due = take_if_due
+        os.kill(os.getpid(), signal.SIGTERM)
+
+snapshotter.Snapshotter.aclose = slow_close
+snapshotter.Snapshotter.take_if_due = stop_when_applied
+serve.STOP_SECONDS = 60 if how == "many steps" else 3
+snapshotter.CLOSING_SECONDS = 59 if how == "many steps" else 0.1
+sys.modules["clusterconsensus.runtime.exit_deadline"].LOG_SECONDS = 60
+sys.exit(main(sys.argv[2:]))
+"""
+
+
+class Counter(Machine):
+    count: int = 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("how", "status", "texts"),
+    [
+        ("many steps", 0, ["abandoned the closing snapshot", "stopped cleanly"]),
+        ("blocked step", 0, ["the closing snapshot is slow"]),
+        ("stuck disk", 1, ["the disk may be slow or stuck"]),
+    ],
+)
+def test_slow_closing_snapshot_is_a_failure_only_if_the_disk_is_stuck(tmp_path, how, status, texts):
+    with closing(Ports()) as ports:
+        options = ["--name=a", f"--members=a={ports.take()}", f"--client={ports.take()}"]
+        options += ["--cluster=c", f"--state={__name__}:Counter", "--directory", tmp_path]
+        done = run_process(
+            [sys.executable, "-c", SLOW_SNAPSHOT, how, "serve", *options],
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE,
+            cwd=ROOT,
+        )
+    assert done.returncode == status, done.stderr
+    assert [text for text in texts if text in done.stderr] == texts
+    assert ("the disk" in done.stderr) == bool(status)

@@ -9,9 +9,12 @@ import pytest
 
 from clusterconsensus import Machine, OutboxHandler, Refusal, Settings, Table, outbox, query
 from clusterconsensus.errors import InvalidChangeError
+from clusterconsensus.machine.readings.earlier_state import EarlierState
+from clusterconsensus.runtime.versions.repair import digester
 from clusterconsensus.simulation import Cluster, OwnWorkload, World, draw, run
 from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
+from tests.machine.readings.random_readings import finish
 
 
 class Shop(Machine, atomic_since=1):
@@ -111,6 +114,61 @@ def test_run_with_a_handler_settles_every_item_and_repeats_its_trace(seed):
     newest = max(shops, key=lambda shop: len(shop.receipts))
     assert newest.orders
     assert dict(newest.receipts) == {key: f"receipt {key}" for key in range(1, newest.orders + 1)}
+
+
+class Tills(Machine):
+    sales: Table[int, list[int]] = {}  # noqa: RUF012
+
+    def sell(self, till: int) -> None:
+        self.sales.setdefault(till, []).append(till)
+
+
+def busy_tills(seed):
+    plan = draw(seed, faults=())
+    settings = msgspec.structs.replace(plan.settings, snapshot_entries=10)
+    plan = msgspec.structs.replace(
+        plan, members=3, seconds=2.0, clients=2, pause_seconds=0.05, settings=settings
+    )
+    return run(plan, workload=OwnWorkload(Tills, lambda rng: ["sell", [rng.randrange(3)], {}]))
+
+
+@pytest.mark.slow
+def test_calls_run_during_snapshots_and_comparisons_of_a_small_state(monkeypatch):
+    def read(self, steps, original=EarlierState.read):
+        result = yield from original(self, steps)
+        interleaved[type(result)] += self._has_had_calls
+        return result
+
+    interleaved = Counter()
+    monkeypatch.setattr(EarlierState, "read", read)
+    results = [busy_tills(1) for _ in range(2)]
+    assert [each.violation for each in results] == [None, None]
+    assert results[0].trace == results[1].trace
+    assert interleaved[list], "snapshots"
+    assert interleaved[dict], "digests"
+
+
+@pytest.mark.slow
+def test_snapshot_that_includes_later_calls_is_a_violation(monkeypatch):
+    monkeypatch.setattr(EarlierState, "on_value", lambda *_: None)
+    monkeypatch.setattr(digester, "read_beside_calls", lambda _, reader: digests_at_once(reader))
+    assert busy_tills(1).violation.rule == "I-14"
+
+
+def digests_at_once(reader):
+    result = finish(reader(None))
+    yield
+    return result
+
+
+@pytest.mark.slow
+def test_digest_that_includes_later_calls_is_a_violation(monkeypatch):
+    def digests_of_live_state(_, reader):
+        yield
+        return (yield from reader(None))
+
+    monkeypatch.setattr(digester, "read_beside_calls", digests_of_live_state)
+    assert busy_tills(1).violation is not None
 
 
 @pytest.mark.slow

@@ -11,6 +11,8 @@ from clusterconsensus.runtime.sliced_steps import SlicedSteps
 
 IDLE_SECONDS = 0.1
 """After this long without an entry, the steps do not rest. A handover may be waiting for them."""
+MIN_SLICE_SHARE = 0.1
+"""Steps run for at least this part of a slice, because a rest lasts a millisecond or more."""
 
 
 class BackgroundSteps:
@@ -65,7 +67,7 @@ class BackgroundSteps:
         applier = self._applier
         seconds = min(applier.applied_seconds - applied_seconds_before, applier.slice_seconds)
         due_seconds = self._steps.seconds + seconds
-        if self._run_for(seconds):
+        if self._run_for(max(seconds, MIN_SLICE_SHARE * applier.slice_seconds)):
             self._finish()
             return
         now = self._loop.time()

@@ -9,14 +9,40 @@ cannot start one.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 LOG_SECONDS = 0.3
 """How long to wait for the last log line, which may go to the same stuck disk."""
 
 _log = logging.getLogger("clusterconsensus.serve")
+
+_ends_at: dict[ExitDeadline, float] = {}
+"""The running countdowns of this process."""
+_snapshots: list[Callable[[], bool]] = []
+"""For each closing snapshot, whether it is being encoded, as opposed to waiting for the disk."""
+
+
+def seconds_until_exit() -> float:
+    """Return the time until a deadline ends this process; infinite if none is running."""
+    return min(_ends_at.values(), default=math.inf) - time.monotonic()
+
+
+@contextmanager
+def closing_snapshot(is_encoding: Callable[[], bool]) -> Iterator[None]:
+    """Make it no failure if a deadline passes while a snapshot is encoded, since that is optional.
+
+    A snapshot is abandoned in time, unless the application's code blocks one of its steps.
+    """
+    _snapshots.append(is_encoding)
+    try:
+        yield
+    finally:
+        _snapshots.remove(is_encoding)
 
 
 class ExitDeadline:
@@ -37,10 +63,13 @@ class ExitDeadline:
 
     def start(self) -> None:
         """Start the countdown. Later calls do nothing."""
+        if not self._started.is_set():
+            _ends_at[self] = time.monotonic() + self._seconds
         self._started.set()
 
     def cancel(self) -> None:
         """Stop the countdown."""
+        _ends_at.pop(self, None)
         self._cancelled.set()
         self._started.set()
 
@@ -49,17 +78,20 @@ class ExitDeadline:
         self._started.wait()
         if self._cancelled.wait(self._seconds):
             return
+        cause, status, level = self.cause, self.status, logging.ERROR
+        if any(is_encoding() for is_encoding in _snapshots.copy()):
+            cause, status, level = "the closing snapshot is slow", 0, logging.WARNING
         text = (
-            f"shutdown timed out after {self._seconds:g} s; {self.cause}. Exiting "
+            f"shutdown timed out after {self._seconds:g} s; {cause}. Exiting "
             "now; no acknowledged change is lost"
         )
         # The log may be on the stuck disk, so write it from a thread that the exit can abandon.
         try:
-            _call_briefly(lambda: _log.error(text))
+            _call_briefly(lambda: _log.log(level, text))
             if self.before_exit is not None:
                 _call_briefly(self.before_exit)
         finally:
-            os._exit(self.status)
+            os._exit(status)
 
 
 def _call_briefly(function: Callable[[], object]) -> None:

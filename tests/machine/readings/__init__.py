@@ -1,0 +1,1 @@
+"""Tests of snapshots and digests that run between calls."""
