@@ -102,8 +102,6 @@ def _are_equal(sent: object, arrived: object) -> bool:
 
 def _untyped_parts(values: list[Any], annotation: Any) -> list[object]:
     """Return the outermost parts of some values whose type the annotation leaves open."""
-    if annotation is UNDECLARED:
-        return []
     if _is_open(annotation):
         return values
     plain = {cls for cls in set(map(type, values)) if _becomes_plain_mapping(cls, annotation)}

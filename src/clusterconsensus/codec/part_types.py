@@ -73,8 +73,7 @@ def has_records(annotation: Any) -> bool:
 def annotated_parts(values: list[Any], annotation: Any) -> Iterator[tuple[list[Any], Any]]:
     """Yield the parts of some values in groups, each with its annotation, except ``EXACT`` ones.
 
-    The group of ``UNDECLARED`` has the key or index of each such part instead. A value that has the
-    shape of no alternative is skipped.
+    An ``UNDECLARED`` part is skipped, and so is a value that has the shape of no alternative.
     """
     for form, group in _by_form(values, forms_of(annotation)):
         columns: defaultdict[object, list[Any]] = defaultdict(list)
@@ -85,9 +84,7 @@ def annotated_parts(values: list[Any], annotation: Any) -> Iterator[tuple[list[A
                 if key in form.fields:
                     if type(part) not in EXACT:
                         columns[key].append(part)
-                elif form.others is UNDECLARED:
-                    others.append(key)
-                elif type(part) not in EXACT:
+                elif type(part) not in EXACT and form.others is not UNDECLARED:
                     others.append(part)
                 if type(key) not in EXACT and form.keys is not UNDECLARED:
                     keys.append(key)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from decimal import Decimal
 from typing import Any
 
-from clusterconsensus.codec.part_types import UNDECLARED, annotated_parts, forms_of
+from clusterconsensus.codec.part_types import annotated_parts, forms_of
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine.base import Machine, method_of
 from clusterconsensus.machine.methods.method import Method
@@ -71,6 +71,6 @@ def _floats_for_decimals(plain: object, annotation: Any) -> Iterator[float]:
     """Yield the floats in plain data that its annotation makes a ``Decimal``."""
     pending = [([plain], annotation)]
     for values, declared in pending:  # the list grows
-        pending += [each for each in annotated_parts(values, declared) if each[1] is not UNDECLARED]
+        pending += annotated_parts(values, declared)
         if {Decimal, float} & {form.cls for form in forms_of(declared)} == {Decimal}:
             yield from (each for each in values if type(each) is float)
