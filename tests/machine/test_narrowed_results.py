@@ -1,7 +1,7 @@
 """A result has only the fields of its annotated class, on every way out of a member."""
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, NamedTuple, TypedDict
@@ -85,6 +85,7 @@ PLACES = {
     "Sequence": lambda kind, value: (Sequence[kind], (value,)),
     "view": lambda kind, value: (Iterable[kind], {1: value}.values()),
     "proxy": lambda kind, value: (Mapping[str, kind], MappingProxyType({"a": value})),
+    "record for a dict": lambda kind, value: (dict[str, kind], Page(value)),
     "generic": lambda kind, value: (Page[kind], Page(value)),
     "dict for a record": lambda kind, value: (Page[kind], {"item": value, "key": SECRET}),
     "alias": lambda kind, value: (Rows[kind], [value]),
@@ -181,6 +182,14 @@ def test_iterator_arrives_with_its_records():
 
     check_machine(Site())
     assert next(through(Site(), Site.users)) == User("ada")
+
+
+@pytest.mark.parametrize("kind", [Iterable, Collection])
+def test_mapping_for_a_collection_of_its_keys_sends_no_values(kind):
+    for data in sent_by(returning(kind[str], {"ada": STORED})):
+        assert msgspec.msgpack.decode(data) == ["ada"]
+    for data in sent_by(returning(kind[FAMILIES["slots"][0]], {FAMILIES["slots"][1]: 1})):
+        assert msgspec.msgpack.decode(data) == [{"name": "ada"}]
 
 
 def test_call_of_level_10_keeps_its_result():

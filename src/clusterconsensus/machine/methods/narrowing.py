@@ -59,12 +59,16 @@ class Place:
 
     def narrow(self, value: Any) -> Any:
         """Return a result with only the annotated fields. The value itself is not modified."""
-        if type(value) in self._unchanged:
-            return value
-        rule = self._rules.get(list) if type(value) is list else None
-        if type(rule) is _Items and rule.items and rule.items._unchanged >= set(map(type, value)):
-            return value  # a shortcut for the usual list of records
-        return self.narrowed(value) if self._differs(value) else value
+        return value if type(value) in self._unchanged or self.fits(value) else self.narrowed(value)
+
+    def fits(self, result: Any) -> bool:
+        """Return whether each record in a result has exactly its annotated class and fields."""
+        if type(result) in self._unchanged:
+            return True
+        rule = self._rules.get(list) if type(result) is list else None
+        if type(rule) is _Items and rule.items and rule.items._unchanged >= set(map(type, result)):
+            return True  # a shortcut for the usual list of records
+        return not self._differs(result)
 
     def narrowed(self, value: Any) -> Any:
         """Return a copy of a value at this place, with only the annotated fields."""
@@ -116,20 +120,23 @@ class Place:
         is_lazy = shape is Shape.UNKNOWN and issubclass(cls, Iterable)
         if is_lazy and any(form.cls in ABSTRACT for form in forms):
             shape = Shape.MAPPING if issubclass(cls, Mapping) else Shape.SEQUENCE
+        mappings = [form for form in forms if form.encoded_as is Shape.MAPPING]
+        if shape is Shape.MAPPING and not mappings and any(form.cls in ABSTRACT for form in forms):
+            return _Keys(self._inner([form.others for form in forms if form.cls in ABSTRACT]))
         if shape in (Shape.SEQUENCE, Shape.SET):
             sequences = [form for form in forms if form.encoded_as is Shape.SEQUENCE]
             if items := [form.others for form in sequences if form.others is not UNDECLARED]:
                 place = self._inner(items)
                 return _Items(place) if place or is_lazy else None
             return _Positions(self._places(_field_types(sequences))) if sequences else None
-        mappings = [form for form in forms if form.encoded_as is Shape.MAPPING]
         if shape not in (Shape.MAPPING, Shape.RECORD) or not mappings:
             return None
         if plain := [form for form in mappings if not has_fields(form.cls)]:
             keys = self._inner([form.keys for form in plain])
             values = self._inner([form.others for form in plain])
-            may_change = shape is Shape.MAPPING and (keys or values or is_lazy)
-            return _Mapping(keys, values) if may_change else None
+            if shape is Shape.RECORD:
+                return _Keyed(None, dict.fromkeys(_keys_of(cls), values)) if values else None
+            return _Mapping(keys, values) if keys or values or is_lazy else None
         types = _field_types(mappings)
         keeps_keys = shape is Shape.MAPPING and (
             self._is_in_model or any(map(_reads_other_keys, mappings))
@@ -185,6 +192,10 @@ def _record_for(cls: type, options: list[Any]) -> Any:
 
 def _names_of(cls: Any) -> Iterable[str]:
     return cls.model_fields if is_model(cls) else field_names(cls) or ()
+
+
+def _keys_of(cls: Any) -> Iterable[str]:
+    return getattr(cls, "__struct_encode_fields__", None) or _names_of(cls)
 
 
 def _field_types(forms: list[Form]) -> dict[Any, list[Any]]:
@@ -311,6 +322,16 @@ class _Items(_Rule):
 
     def narrowed(self, value: Any) -> Any:
         return _like(value, [_narrowed(self.items, each) for each in value])
+
+
+class _Keys(_Items):
+    """A mapping in place of an ``Iterable``, of which the caller must get only the keys."""
+
+    def changes(self, values: list[Any]) -> bool:
+        return True
+
+    def narrowed(self, value: Any) -> Any:
+        return super().narrowed(list(value))
 
 
 @dataclass
