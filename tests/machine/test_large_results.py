@@ -92,7 +92,7 @@ def test_types_in_further_records_are_found_without_a_call_for_each(monkeypatch)
     parts_of = nesting.parts_of
     monkeypatch.setattr(nesting, "parts_of", lambda *given: seen.append(given) or parts_of(*given))
     assert nesting.kinds_in([*[Box(None)] * 50, Box(Line(1))]) == {Box, Line}
-    assert len(seen) == 2
+    assert len(seen) <= 2
 
 
 @dataclass

@@ -15,13 +15,14 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate, chain, repeat
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 
-from clusterconsensus.codec.kinds import SIMPLE, Shape, kind_of
+from clusterconsensus.codec.kinds import LEAVES, SIMPLE, Shape, kind_of
 from clusterconsensus.codec.models import encode_field, json_enc_hook
-from clusterconsensus.codec.nesting import is_flat
+from clusterconsensus.codec.nesting import MANY, is_flat
 from clusterconsensus.codec.records import is_model, is_root_model, values_of
 from clusterconsensus.codec.set_members import Content, content_of, pair_members
 
@@ -57,7 +58,8 @@ def find_unset(value: object, *, is_compact: bool = False) -> Unset:
     groups: dict[tuple[str, ...], list[Path]] = {}
     for path, model in models_in(value, is_compact=is_compact):
         given = model.model_fields_set
-        if names := tuple(name for name in vars(model) if name not in given):
+        if not given.issuperset(vars(model)):
+            names = tuple(name for name in vars(model) if name not in given)
             groups.setdefault(names, []).append(path)
     return _compressed(list(groups.items())) if is_compact and groups else list(groups.items())
 
@@ -164,9 +166,21 @@ def _add_models(value: Any, path: Path, found: list[tuple[Path, Any]], is_compac
         found.append((path, value))
         if SIMPLE.issuperset(map(type, vars(value).values())):
             return
+    elif shape is Shape.SEQUENCE and len(value) >= MANY and _are_flat_models(value):
+        found += [((*path, index), model) for index, model in enumerate(value)]
+        return
     for step, part in _parts(value, shape, by_position=is_compact):
         if type(part) not in SIMPLE:
             _add_models(part, (*path, step), found, is_compact)
+
+
+def _are_flat_models(values: Collection[Any]) -> bool:
+    """Return whether values are models that hold only scalars."""
+    if not all(is_model(kind) and not is_root_model(kind) for kind in set(map(type, values))):
+        return False
+    fields = chain.from_iterable(map(dict.values, map(vars, values)))
+    has_extra = any(map(attrgetter("__pydantic_extra__"), values))
+    return not has_extra and LEAVES.issuperset(map(type, fields))
 
 
 def _inspect(cls: type) -> tuple[Shape, bool, bool]:
