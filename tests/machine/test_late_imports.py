@@ -108,7 +108,14 @@ def test_edit_behind_an_import_changes_the_program(project, header, statement, e
 
 
 def test_standard_class_under_its_own_name_keeps_the_identity_of_earlier_releases(project):
-    project.write(model=model("from decimal import Decimal", "", "int(Decimal(1))"))
+    header = """
+import attrs
+from decimal import Decimal
+@attrs.define
+class Basket:
+    items: list[int] = attrs.Factory(list)
+"""
+    project.write(model=model(header, "Basket()", "int(Decimal(1))"))
     shop = project.load("model").Shop()
     assert identity(project) == (fingerprint(shop, coverage=0), program_of(shop, coverage=0))
 

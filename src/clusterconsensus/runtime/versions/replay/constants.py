@@ -103,6 +103,8 @@ def aliased_names(owner: FunctionType | type) -> list[str]:
     """
     if isinstance(owner, type):
         scope = {name: each for name, each in vars(owner).items() if not name.startswith("_")}
+    elif owner.__code__.co_filename.startswith("<attrs"):  # it has its own names for factories
+        scope = {}
     else:
         scope = {name: owner.__globals__.get(name) for name in names_in(owner.__code__)}
     return [
