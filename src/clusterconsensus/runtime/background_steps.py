@@ -11,12 +11,14 @@ from clusterconsensus.runtime.sliced_steps import SlicedSteps
 
 IDLE_SECONDS = 0.1
 """After this long without an entry, the steps do not rest. A handover may be waiting for them."""
-MIN_SLICE_SHARE = 0.1
-"""Steps run for at least this part of a slice, because a rest lasts a millisecond or more."""
+MIN_SLICE_SHARE = 0.2
+"""Steps run for at least this part of a slice at a time."""
+REST_SECONDS = 0.001
+"""A rest lets the threads that write the log take the GIL without waiting for it."""
 
 
 class BackgroundSteps:
-    """Steps that run for as long as calls have run. While calls arrive, they rest after each step.
+    """Steps that run for as long as calls have run. While few calls arrive, they rest in between.
 
     So a single call waits only for a few steps. Reading a row is quicker than saving and copying
     it, so no rate of calls can outrun the steps.
@@ -66,15 +68,15 @@ class BackgroundSteps:
     def _advance(self, applied_seconds_before: float) -> None:
         applier = self._applier
         seconds = min(applier.applied_seconds - applied_seconds_before, applier.slice_seconds)
-        due_seconds = self._steps.seconds + seconds
-        if self._run_for(max(seconds, MIN_SLICE_SHARE * applier.slice_seconds)):
+        least_seconds = MIN_SLICE_SHARE * applier.slice_seconds
+        if self._run_for(max(seconds, least_seconds)):
             self._finish()
             return
         now = self._loop.time()
         if applier.applied != self._applied:
             self._applied, self._applied_at = applier.applied, now
-        is_idle = now - self._applied_at > IDLE_SECONDS
-        rest_seconds = 0.0 if is_idle else min(self._steps.seconds - due_seconds, IDLE_SECONDS)
+        is_unhurried = now - self._applied_at <= IDLE_SECONDS and seconds < least_seconds
+        rest_seconds = REST_SECONDS if is_unhurried else 0.0
         self._next = self._loop.call_later(rest_seconds, self._advance, applier.applied_seconds)
 
     def _follow_schedule(self) -> None:

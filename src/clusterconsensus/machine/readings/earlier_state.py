@@ -89,6 +89,8 @@ class EarlierState(Watch, StoppedState):
     def close(self) -> None:
         """Stop observing, and free the copies in steps."""
         super().close()
+        for value in self.values.values():  # these only refer to what stays, so that is quick
+            self._copies.pop(id(value), None)
         held = [self.values, self._copies, self._taken, self._listed, self._stored_ids]
         self.values, self._copies, self._taken, self._listed = {}, {}, {}, []
         self._stored_ids = set()
@@ -133,7 +135,7 @@ class EarlierState(Watch, StoppedState):
         while unneeded:
             release(unneeded, SLICE_OBJECTS)
             yield
-        with closing(Census(self._taken, unentered_ids=table_ids)) as census:
+        with closing(Census(self._taken.keys(), unentered_ids=table_ids)) as census:
             yield from census.note([*self.values.values()], weight=2)  # ``values`` is a copy too
             for name in names:
                 if id(self.values[name]) not in self._taken:

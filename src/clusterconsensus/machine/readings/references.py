@@ -7,7 +7,7 @@ accounts for. That covers every global variable, cache and thread, without searc
 import gc
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Collection, Container, Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping, Set
 from itertools import accumulate, batched, chain, compress, repeat
 from sys import getrefcount
 from typing import Any
@@ -40,15 +40,27 @@ def without_atoms(values: list[Any]) -> list[Any]:
     """Return the values that can change, or can refer to others."""
     if LAYOUTS.atoms.issuperset(map(type, values)):
         return []
-    return list(compress(values, map(LAYOUTS.__getitem__, map(type, values))))
+    types = list(map(type, values))
+    has_parts = {cls: bool(LAYOUTS[cls]) for cls in set(types)}
+    return list(compress(values, map(has_parts.get, types)))
 
 
-def _counts_of(objects: list[Any]) -> list[int]:
-    """Return the number of references to each object, apart from one for the list."""
-    objects.append(object())  # it shows the count of an object that only the list refers to
+def _counts_of(objects: list[Any]) -> tuple[list[int], int]:
+    """Return the reference counts of objects, and that of one to which only the list refers."""
+    objects.append(object())
     counts = list(map(getrefcount, objects))
     objects.pop()
-    return list(map(counts.pop().__rsub__, counts))
+    return counts, counts.pop()
+
+
+def _sizes_of(objects: list[Any]) -> Iterable[int]:
+    """Return the number of items in each object, or nothing if none is a container."""
+    classes = set(map(type, objects))
+    if classes <= CONTAINERS.keys():
+        return map(len, objects)
+    if classes.isdisjoint(CONTAINERS):
+        return ()
+    return [len(each) if type(each) in CONTAINERS else 0 for each in objects]
 
 
 def _can_change(value: Any) -> bool:
@@ -68,8 +80,8 @@ class Census:
         unentered_ids: Those of the objects whose references the caller passes to ``note`` itself.
     """
 
-    def __init__(self, skipped: Container[int], unentered_ids: Collection[int] = ()) -> None:
-        self._unentered_ids = unentered_ids
+    def __init__(self, skipped: Set[int], unentered_ids: Set[int] = frozenset()) -> None:
+        self._unentered = unentered_ids
         self._skipped = skipped
         self._unvisited: list[Any] = []
         self._shared: dict[int, Any] = {}
@@ -107,14 +119,11 @@ class Census:
         """Count the references within all objects that have been noted, and within their parts."""
         while self._unvisited:
             owners = self._unvisited[: -STEP_OBJECTS // 4 : -1]
-            if not CONTAINERS.keys().isdisjoint(map(type, owners)):
-                sizes = list(
-                    accumulate(len(each) if type(each) in CONTAINERS else 0 for each in owners)
-                )
+            if sizes := list(accumulate(_sizes_of(owners))):
                 del owners[bisect_left(sizes, STEP_OBJECTS) + 1 :]
             del self._unvisited[-len(owners) :]
-            for ids in (self._skipped, self._unentered_ids):
-                if any(map(ids.__contains__, map(id, owners))):
+            for ids in (self._skipped, self._unentered):
+                if ids and not ids.isdisjoint(map(id, owners)):
                     owners = [each for each in owners if id(each) not in ids]
             # ``owners`` stay alive meanwhile, so that their references remain.
             yield from self.note(references_of(owners))
@@ -130,10 +139,8 @@ class Census:
                 yield
 
     def _note_batch(self, batch: list[Any], weight: int, first_met: set[int]) -> None:
-        skipped = self._skipped
-        counts = _counts_of(batch)
-        is_plain = counts.count(weight) == len(counts) and not any(map(getweakrefcount, batch))
-        if is_plain and not any(map(skipped.__contains__, map(id, batch))):
+        counts, base = _counts_of(batch)
+        if counts.count(base + weight) == len(counts) and not any(map(getweakrefcount, batch)):
             self._unvisited += batch
             return
         is_frozen = not any(kind_of(cls).is_mutable for cls in set(map(type, batch)))
@@ -143,8 +150,8 @@ class Census:
             key = id(each)
             if key in self._shared:
                 self._explain(key, weight + (key in first_met))
-            elif key not in skipped:
-                unexplained = count + getweakrefcount(each) - weight
+            elif key not in self._skipped:
+                unexplained = count + getweakrefcount(each) - base - weight
                 if unexplained > 0:
                     if not _can_change(each):
                         continue
@@ -177,7 +184,7 @@ class Survey(Watch):
         """The values that the current call has got, with their attributes."""
         self._met: set[int] = set()
         """The ids of the objects that have been looked into since the call began or ended."""
-        self._census = Census(self._suspects)
+        self._census = Census(self._suspects.keys())
 
     def steps(self) -> Generator[None]:
         """Search in short steps. After a failure, ``finish`` raises."""
@@ -226,11 +233,11 @@ class Survey(Watch):
         self.check()
         objects = [each for key, each in self._recent.items() if key not in self._suspects]
         self._recent.clear()
-        counts = _counts_of(objects)
+        counts, base = _counts_of(objects)
         known = Counter(map(id, self._known_values.values()))
         known.update(id(each.rows) for each in _indexed_tables(self._machine))
         for each, count in zip(objects, counts, strict=True):
-            if (count - known[id(each)] > 1 or getweakrefcount(each)) and _can_change(each):
+            if (count - known[id(each)] > base + 1 or getweakrefcount(each)) and _can_change(each):
                 self._suspects[id(each)] = each
 
     # -- Observer
