@@ -17,6 +17,7 @@ CALLS = 60
 def test_failed_call_changes_nothing_and_successful_call_equals_the_plain_one(batch, monkeypatch):
     for seed in range(5 * batch, 5 * batch + 5):
         monkeypatch.setattr(journal, "MIN_BULK", 1 + seed % 3)
+        monkeypatch.setattr(table, "MIN_READ_AHEAD", 1)
         compare_with_twin(seed, CALLS)
 
 
@@ -85,6 +86,7 @@ FAULTS = {
 def test_planted_fault_is_found(fault, monkeypatch):
     monkeypatch.setattr(layouts, "LAYOUTS", layouts.Layouts(layouts._inspect))
     monkeypatch.setattr(journal, "MIN_BULK", 3)
+    monkeypatch.setattr(table, "MIN_READ_AHEAD", 1)
     FAULTS[fault](monkeypatch)
     with pytest.raises(AssertionError):  # noqa: PT012
         for seed in range(40):

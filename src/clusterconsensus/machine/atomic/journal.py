@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from itertools import compress, islice, repeat
-from operator import is_
+from itertools import islice
 from typing import Any, TypeVar
 
 from clusterconsensus.codec.kinds import CONTAINERS, MUTABLE_CONTAINERS
@@ -105,11 +104,11 @@ class Journal:
         cost = 0
         columns = [references]
         for column in columns:  # the list grows
-            kinds = set(map(type, column))
-            if len(kinds) > 1 and len(kinds - layouts.atoms) > 1:  # all members need the same order
-                kinds = dict.fromkeys(map(type, column))  # type: ignore[assignment]
+            kinds: Collection[type] = set(map(type, column)) - layouts.atoms
+            if len(kinds) > 1:  # all members need the same order
+                kinds = dict.fromkeys(map(type, column))
             for kind in filter(layouts.__getitem__, kinds):
-                group = [*column] if len(kinds) == 1 else _of_type(kind, column)
+                group = [each for each in column if type(each) is kind]
                 save = bulk_saver_of(kind) if len(group) >= MIN_BULK else None
                 if save is None or (saved := self._save_new(group, save)) is None:
                     others += group
@@ -161,10 +160,6 @@ class Journal:
         """Put back all that was saved from one step on, the latest step first."""
         for restore, target, saved in islice(reversed(self.steps), len(self.steps) - start):
             restore(target, saved)
-
-
-def _of_type(kind: type, values: Collection[Any]) -> list[Any]:
-    return [*compress(values, map(is_, map(type, values), repeat(kind)))]
 
 
 def reachable(
