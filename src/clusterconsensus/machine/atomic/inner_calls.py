@@ -7,7 +7,7 @@ attempt gives a savepoint to all. So does the only attempt of a call that could 
 """
 
 import inspect
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any
@@ -23,7 +23,7 @@ class InnerCalls:
 
     __slots__ = ("count", "failed", "first_error", "protected")
 
-    def __init__(self, protected: Container[int] = ()) -> None:
+    def __init__(self, protected: Collection[int] = ()) -> None:
         self.protected = protected
         """The calls that get a savepoint."""
         self.failed: set[int] = set()
