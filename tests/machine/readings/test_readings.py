@@ -113,7 +113,7 @@ def exposed_in(machine):
     return survey.finish()
 
 
-def begin(machine, reader_of=digest_of, exposed=()):
+def begin(machine, reader_of=digest_of, exposed=None):
     """Return the steps of a reading that has begun, and their right result."""
     expected = finish(reader_of(machine)())
     steps = read_beside_calls(machine, reader_of(machine), exposed)
@@ -171,6 +171,19 @@ def test_reference_that_a_query_takes_meanwhile_spoils_a_reading(bank, kind):
     steps, _ = begin(bank)
     reference = REFERENCES[kind](bank.accounts[249])
     bank.run(lambda _: change_through(reference))
+    with pytest.raises(SpoiledError, match="from outside the state"):
+        finish(steps)
+
+
+def test_cache_that_replaces_its_row_spoils_a_reading_without_a_survey(bank):
+    latest = [bank.accounts[249]]
+
+    def change_and_replace(self):
+        latest[0].notes = [[2]]
+        latest[0] = self.accounts[100]
+
+    steps, _ = begin(bank)
+    bank.run(change_and_replace)
     with pytest.raises(SpoiledError, match="from outside the state"):
         finish(steps)
 

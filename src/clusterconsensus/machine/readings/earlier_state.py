@@ -15,7 +15,12 @@ from clusterconsensus.codec.kinds import IMMUTABLE_CONTAINERS, MUTABLE_CONTAINER
 from clusterconsensus.machine.atomic.layouts import LAYOUTS
 from clusterconsensus.machine.atomic.plan import plan_of
 from clusterconsensus.machine.readings.copies import copy_with
-from clusterconsensus.machine.readings.references import Census, references_of, without_atoms
+from clusterconsensus.machine.readings.references import (
+    Census,
+    references_of,
+    with_several_references,
+    without_atoms,
+)
 from clusterconsensus.machine.readings.watch import SpoiledError, Watch
 from clusterconsensus.util.memory import SLICE_OBJECTS, release, release_soon
 from clusterconsensus.util.tracking import acyclic
@@ -56,14 +61,16 @@ class EarlierState(Watch, StoppedState):
     """The attributes of an atomic machine as they are now, until ``close``.
 
     Arguments:
-        exposed: The objects that a call may change without getting them from ``self``.
+        exposed: The objects that a call may change without getting them from ``self``, as a
+            ``Survey`` has found them. None if the moment leaves no time for one.
     """
 
-    def __init__(self, machine: object, exposed: Collection[Any] = ()) -> None:
+    def __init__(self, machine: object, exposed: Collection[Any] | None = None) -> None:
         StoppedState.__init__(self, dict(vars(machine)))
         gated = plan_of(type(machine)).gated
         Watch.__init__(self, machine)
         self._machine = machine
+        self._is_surveyed = exposed is not None
         self._copies: dict[int, Any] = {}
         """By id, a copy of each object that a call may have changed, or of a large container."""
         self._taken: dict[int, Any] = {}
@@ -81,7 +88,7 @@ class EarlierState(Watch, StoppedState):
         """The dicts that have a copy of their own. One may be the ``__dict__`` of a record."""
         for name in self.values.keys() - gated:  # a call does not show these
             self.on_value(self.values[name], name)
-        for each in exposed:
+        for each in exposed or ():
             self.on_value(each, "what is shared, or referred to from outside the state,")
         self._has_exposed_copies = True
         self._renew_allowance()
@@ -89,12 +96,15 @@ class EarlierState(Watch, StoppedState):
     def close(self) -> None:
         """Stop observing, and free the copies in steps."""
         super().close()
-        for value in self.values.values():  # these only refer to what stays, so that is quick
-            self._copies.pop(id(value), None)
+        self._drop_copies_of_attributes()
         held = [self.values, self._copies, self._taken, self._listed, self._stored_ids]
         self.values, self._copies, self._taken, self._listed = {}, {}, {}, []
         self._stored_ids = set()
         release_soon(held)
+
+    def _drop_copies_of_attributes(self) -> None:
+        for value in self.values.values():  # other references keep their items, so this is quick
+            self._copies.pop(id(value), None)
 
     def read[T](self, steps: Generator[None, None, T]) -> Generator[None, None, T]:
         """Run the steps of a reader, and then verify that no change has escaped.
@@ -132,9 +142,7 @@ class EarlierState(Watch, StoppedState):
             *(self._copies.pop(key) for key in keys if key not in self._taken),
         ]
         self._listed = []
-        while unneeded:
-            release(unneeded, SLICE_OBJECTS)
-            yield
+        yield from _release_in_steps(unneeded)
         with closing(Census(self._taken.keys(), unentered_ids=table_ids)) as census:
             yield from census.note([*self.values.values()], weight=2)  # ``values`` is a copy too
             for name in names:
@@ -145,6 +153,25 @@ class EarlierState(Watch, StoppedState):
             yield from census.excuse_indexes(self._machine)
             if any(id(each) not in self._taken for each in census.exposed):
                 self.spoil(f"the state {_EXPOSED}")
+        if not self._is_surveyed:
+            yield from self._find_kept(census.shared_classes)
+
+    def _find_kept(self, shared_classes: set[type]) -> Iterator[None]:
+        """Spoil the reading if an object that a call has used seems to be kept elsewhere.
+
+        That shows a cache whose earlier content, which may have changed, is gone by now.
+        """
+        super().close()
+        copies = [self.values, self._copies]
+        self._drop_copies_of_attributes()
+        self.values, self._copies = {}, {}
+        yield from _release_in_steps(copies)
+        while self._taken:
+            count = min(len(self._taken), SLICE_OBJECTS)
+            used = [self._taken.popitem()[1] for _ in range(count)]
+            if not shared_classes.issuperset(map(type, with_several_references(used, {}))):
+                self.spoil(f"the state {_EXPOSED}")
+            yield
 
     # -- Observer
 
@@ -243,10 +270,16 @@ class EarlierState(Watch, StoppedState):
         return copy_with(source, partial(self.whole, kept_ids=kept_ids))
 
 
+def _release_in_steps(objects: list[Any]) -> Iterator[None]:
+    while objects:
+        release(objects, SLICE_OBJECTS)
+        yield
+
+
 def read_beside_calls[T](
     machine: object,
     reader: Callable[[StoppedState], Generator[None, None, T]],
-    exposed: Collection[Any] = (),
+    exposed: Collection[Any] | None = None,
 ) -> Generator[None, None, T]:
     """Run a reader on the state that an atomic machine has at the first step, which is short.
 

@@ -67,6 +67,20 @@ def _can_change(value: Any) -> bool:
     return kind_of(type(value)).is_mutable or mutable_part(value) is not None
 
 
+def with_several_references(objects: list[Any], known: Mapping[int, int]) -> list[Any]:
+    """Return the objects that can change, and have a weak reference or several strong ones.
+
+    That of the list does not count, nor do as many as ``known`` has for an object's id.
+    """
+    counts, base = _counts_of(objects)
+    return [
+        each
+        for each, count in zip(objects, counts, strict=True)
+        if count - known.get(id(each), 0) > base + 1 or getweakrefcount(each)
+        if _can_change(each)
+    ]
+
+
 def _indexed_tables(machine: object) -> list[TableIndexes]:
     catalog: Catalog | None = getattr(machine, SLOT, None)
     return [*catalog.tables.values()] if catalog else []
@@ -88,6 +102,8 @@ class Census:
         """By id, the objects that have more than one reference."""
         self._unexplained: dict[int, int] = {}
         """By id, how many of those references were not found yet."""
+        self.shared_classes: set[type] = set()
+        """The classes of the objects that the state holds in several places."""
 
     @property
     def exposed(self) -> list[Any]:
@@ -150,6 +166,7 @@ class Census:
             key = id(each)
             if key in self._shared:
                 self._explain(key, weight + (key in first_met))
+                self.shared_classes.add(type(each))
             elif key not in self._skipped:
                 unexplained = count + getweakrefcount(each) - base - weight
                 if unexplained > 0:
@@ -233,12 +250,9 @@ class Survey(Watch):
         self.check()
         objects = [each for key, each in self._recent.items() if key not in self._suspects]
         self._recent.clear()
-        counts, base = _counts_of(objects)
         known = Counter(map(id, self._known_values.values()))
         known.update(id(each.rows) for each in _indexed_tables(self._machine))
-        for each, count in zip(objects, counts, strict=True):
-            if (count - known[id(each)] > base + 1 or getweakrefcount(each)) and _can_change(each):
-                self._suspects[id(each)] = each
+        self._suspects.update((id(each), each) for each in with_several_references(objects, known))
 
     # -- Observer
 
