@@ -11,7 +11,7 @@ from clusterconsensus.runtime.sliced_steps import SlicedSteps
 
 IDLE_SECONDS = 0.1
 """After this long without an entry, the steps do not rest. A handover may be waiting for them."""
-MIN_SLICE_SHARE = 0.2
+MIN_SLICE_SHARE = 0.1
 """Steps run for at least this part of a slice at a time."""
 REST_SECONDS = 0.001
 """A rest lets the threads that write the log take the GIL without waiting for it."""

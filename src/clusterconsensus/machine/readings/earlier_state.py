@@ -149,6 +149,7 @@ class EarlierState(Watch, StoppedState):
                 if id(self.values[name]) not in self._taken:
                     rows = self._copy_of_container(self.values[name])
                     yield from census.note(references_of([rows]), weight=2)
+                    del rows
             yield from census.visit()
             yield from census.excuse_indexes(self._machine)
             if any(id(each) not in self._taken for each in census.exposed):
