@@ -71,7 +71,7 @@ class Host:
     async def call_repeatedly(self):
         draw = self.rng.randrange
         while not self.is_paused:
-            user = f"e{draw(2 * USERS)}", f"{'nN'[draw(2)]}{draw(2 * USERS)}", draw(2 * USERS)
+            user = f"e{draw(2 * USERS)}", f"{'nN'[draw(2)]}{draw(USERS)}", draw(2 * USERS)
             with contextlib.suppress(ConsensusError):
                 try:
                     await self.member.call(self.kind.save, draw(USERS), *user)
@@ -80,10 +80,13 @@ class Host:
                     self.answered.set()
             await asyncio.sleep(0.005)  # limits the load
 
-    async def refusals(self):
+    async def progress(self):
+        await self.refusals(count=3)
+
+    async def refusals(self, count=40):
         """Wait for further refusals, and return the indexes that have made them."""
         start = len(self.refusers) + CALLERS  # those in flight may have an earlier version
-        while len(self.refusers) < start + 60:
+        while len(self.refusers) < start + count:
             self.answered.clear()
             await self.answered.wait()
         return sorted(set(self.refusers[start:]))

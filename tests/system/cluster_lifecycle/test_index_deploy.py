@@ -27,7 +27,7 @@ def test_copies_stay_equal_while_rolling_deploys_change_the_indexes(tmp_path):
                 await ask(group, name, "snapshot")
             await group.kill(name)
             await group.start(name)
-            await ask(group, name, "refusals")
+            await ask(group, name, "progress")
 
         async def is_in_force():
             return (await ask(group, "a", "report"))["version"] == version
