@@ -34,6 +34,7 @@ from bench.engine import costs
 from bench.engine.atomic import run as atomic
 from bench.engine.cluster import run as ours
 from bench.engine.growth import run as growth
+from bench.engine.indexes import run as indexes
 from bench.engine.limits import run as limits
 from bench.engine.many import run as many
 from bench.engine.service import run as service
@@ -86,6 +87,7 @@ STAGES = (
     "service",
     "watches",
     "atomic",
+    "indexes",
     "history",
     "restart",
     "expiry",
@@ -182,6 +184,8 @@ class Benchmark:
             self._attempt("many", self._many)
         if "growth" in self._stages:
             self._attempt("growth", self._growth)
+        if "indexes" in self._stages:
+            self._attempt("indexes", self._indexes)
         if "restart" in self._stages:
             self._attempt("restart", self._restart)
         if "expiry" in self._stages:
@@ -280,6 +284,9 @@ class Benchmark:
 
     def _atomic(self, path: Path) -> None:
         atomic.measure(self.figures, path, self._plan.load_seconds)
+
+    def _indexes(self) -> None:
+        indexes.measure(self.figures, self._directory / "indexes", quick=self._plan.rounds == 1)
 
     def _history(self, path: Path) -> None:
         history.measure(self.figures, path, quick=self._plan.rounds == 1, brief=self._plan.brief)

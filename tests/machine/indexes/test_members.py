@@ -10,6 +10,7 @@ import pytest
 from clusterconsensus import Index, Machine, Refusal, Table, query, timer
 from clusterconsensus.errors import ReplayError
 from clusterconsensus.machine.indexes import declarations
+from clusterconsensus.machine.indexes.catalog import guard_indexes, untracked_changes
 from clusterconsensus.monitoring.class_health import stuck_work
 from tests.machine.deploys import LOG_ONLY, deploy
 from tests.participant.helpers import STEADY, cluster, run
@@ -62,9 +63,7 @@ def test_timer_read_and_watch_use_an_index_and_another_thread_is_refused(tmp_pat
     run(main())
 
 
-def test_index_follows_the_changes_of_a_restore_callback(tmp_path):
-    from clusterconsensus.machine.indexes.catalog import guard_indexes, untracked_changes
-
+def test_index_follows_the_changes_of_a_restore_callback():
     holds = Holds()
     guard_indexes(holds)
     holds.hold(0, 2, 5)

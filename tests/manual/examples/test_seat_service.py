@@ -51,7 +51,7 @@ until = functools.partial(waiting.until, seconds=PATIENCE, pause=0.1)
 
 def next_version():
     method = "    def cancel(self, seat: int) -> None:\n        self.bookings.pop(seat, None)\n"
-    program = example("service/program").replace("(Machine, version=2,", "(Machine, version=3,")
+    program = example("service/program").replace("(Machine, version=3)", "(Machine, version=4)")
     program = program.replace("    @timer", f"{method}\n    @timer")
     return program + "\n" + example("service/new-route")
 

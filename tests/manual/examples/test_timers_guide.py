@@ -5,7 +5,7 @@ from datetime import datetime
 
 import pytest
 
-from clusterconsensus import Machine, Table, timer
+from clusterconsensus import Index, Machine, Table, timer
 from clusterconsensus.testing import with_context
 from tests.machine.deploys import deploy
 from tests.participant import helpers
@@ -14,7 +14,13 @@ from tests.support.patience import until
 
 
 def defined(source, name="Seats"):
-    names = {"Machine": Machine, "Table": Table, "timer": timer, "__name__": __name__}
+    names = {
+        "Index": Index,
+        "Machine": Machine,
+        "Table": Table,
+        "timer": timer,
+        "__name__": __name__,
+    }
     exec(source, names)
     return names[name]
 
@@ -55,7 +61,7 @@ def test_backlog_example_releases_every_expired_hold(tmp_path):
             member = members["a"]
             await member.call(holds.hold, 0, 3600)
             await member.submit_all([["hold", [seat, 0], {}] for seat in range(1, 251)])
-            await until(lambda: len(member.state.deadlines) == 1)
+            await until(lambda: len(member.state.held_until) == 1)
             found = member.status().timers["release"]
             assert (found.calls, found.failures) == (3, 0)
 

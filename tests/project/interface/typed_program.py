@@ -1,9 +1,11 @@
 """A program that `make check` passes to mypy. An ignored error that does not occur fails too."""
 
+from dataclasses import dataclass
 from typing import Any, assert_type
 
 from clusterconsensus import (
     EventHandler,
+    Index,
     Machine,
     OutboxHandler,
     Participant,
@@ -204,7 +206,7 @@ class Handler(EventHandler):
 assert_type(seat_service.member, Participant[seat_service.Seats])  # mypy follows the import
 
 
-class Seats(Machine, atomic_since=1):
+class Seats(Machine):
     held_until: Table[int, float] = {}  # noqa: RUF012
 
     def hold(self, seat: int, seconds: float) -> None:
@@ -291,3 +293,32 @@ async def outboxes(shop: Participant[Billing]) -> None:
     OutboxHandler(Billing.charged, other_blocking_result)  # type: ignore[arg-type]
     OutboxHandler(Billing.charged, other_item)  # type: ignore[arg-type]
     Participant.from_env(Billing(), outbox_handlers=[charge])  # type: ignore[list-item]
+
+
+@dataclass
+class Lot:
+    seller: str
+    ends: float
+    is_open: bool
+
+
+class House(Machine):
+    lots: Table[int, Lot] = {}  # noqa: RUF012
+    in_order = Index(lots)
+    by_seller = Index(lots, lambda lot: (lot.seller, lot.ends), unique=True)
+    ending = Index(lots, lambda lot: lot.ends if lot.is_open else None)
+    misspelt = Index(lots, lambda lot: lot.selller)  # type: ignore[attr-defined]
+
+    def lookups(self) -> None:
+        assert_type(list(self.ending(at_most=1, limit=100)), list[int])
+        assert_type(self.by_seller("sue", above=1.5, cursor=None).first(), Lot | None)
+        assert_type(self.by_seller(starts_with="s", where=lambda lot: lot.is_open).next, str | None)
+        assert_type(dict(self.in_order(at_least=5)), dict[int, Lot])
+        self.by_seller("sue", 1.5)
+        self.by_seller(("sue", 1.5))
+        self.ending(at_most="soon")  # type: ignore[call-overload]
+        self.in_order(below="5")  # type: ignore[call-overload]
+        self.by_seller("sue", at_most="soon")  # type: ignore[call-overload]
+        self.by_seller(5)  # type: ignore[call-overload]
+        self.by_seller("sue", "soon")  # type: ignore[call-overload]
+        self.ending(after="cursor")  # type: ignore[call-overload]

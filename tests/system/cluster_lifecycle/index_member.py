@@ -71,19 +71,19 @@ class Host:
     async def call_repeatedly(self):
         draw = self.rng.randrange
         while not self.is_paused:
-            user = f"e{draw(2 * USERS)}", f"{'nN'[draw(2)]}{draw(USERS)}", draw(2 * USERS)
+            user = f"e{draw(2 * USERS)}", f"{'nN'[draw(2)]}{draw(2 * USERS)}", draw(2 * USERS)
             with contextlib.suppress(ConsensusError):
                 try:
                     await self.member.call(self.kind.save, draw(USERS), *user)
                 except Refusal as refusal:
                     self.refusers += [word for word in str(refusal).split() if "by_" in word]
                     self.answered.set()
-            await asyncio.sleep(0.005)  # limits the load
+            await asyncio.sleep(0.03)  # limits the load
 
     async def progress(self):
         await self.refusals(count=3)
 
-    async def refusals(self, count=40):
+    async def refusals(self, count=50):
         """Wait for further refusals, and return the indexes that have made them."""
         start = len(self.refusers) + CALLERS  # those in flight may have an earlier version
         while len(self.refusers) < start + count:

@@ -23,7 +23,7 @@ def test_copies_stay_equal_while_rolling_deploys_change_the_indexes(tmp_path):
         group.arguments["version"] = version
         for name in "abc":
             assert (await ask(group, name, "report"))["divergences"] == 0
-            if version == 5:  # the log must not need the deleted indexes
+            if version == 5 or name != "c":  # "c" replays all versions until they are deleted
                 await ask(group, name, "snapshot")
             await group.kill(name)
             await group.start(name)

@@ -7,7 +7,7 @@ from decimal import Decimal
 from pydantic import BaseModel, field_serializer, field_validator
 from structlog.contextvars import get_contextvars
 
-from clusterconsensus import Machine, Refusal, Table, outbox, query, timer
+from clusterconsensus import Index, Machine, Refusal, Table, outbox, query, timer
 
 
 class Expired(Refusal):
@@ -69,6 +69,8 @@ class Shop(Machine, atomic_since=1):
     unpaid: Table[str, Charge] = {}
     unbooked: Table[str, int] = {}
     unshipped: Table[str, str] = {}
+    by_tenant = Index(orders, lambda order: order.tenant)
+    deadlines = Index(held_until, lambda until: until)
 
     def offer(self, products: dict[int, Product]) -> None:
         self.products.update(products)
@@ -95,7 +97,7 @@ class Shop(Machine, atomic_since=1):
         self.unpaid[key] = Charge(card=order.cart.card, cents=order.cents)
 
     def overdue(self, now: float) -> list[str]:
-        return [key for key, until in self.held_until.items() if until <= now]
+        return list(self.deadlines(at_most=now))
 
     @timer(when=overdue)
     def expire(self) -> None:
@@ -131,8 +133,7 @@ class Shop(Machine, atomic_since=1):
 
     @query
     def orders_of(self, tenant: str) -> dict[str, Order]:
-        orders = self.orders.items()
-        return {key: each.model_copy(deep=True) for key, each in orders if each.tenant == tenant}
+        return {key: each.model_copy(deep=True) for key, each in self.by_tenant(tenant).items()}
 
     @query
     def prices(self) -> dict[int, int]:
