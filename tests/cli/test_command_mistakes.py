@@ -88,6 +88,8 @@ def test_short_period_without_a_unit_is_refused(period, capsys):
         ("kv get color --adress x", "--adress, maybe you meant '--address'?"),
         ("--verison", "--verison, maybe you meant '--version'?"),
         ("status --zzz", "--zzz (see"),
+        ("store requeue mails --all", "--all (see"),
+        ("kv put color red --ttl 5", "--ttl (see"),
         ("kv get color red", "red (see"),
     ],
 )

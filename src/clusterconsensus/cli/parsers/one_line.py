@@ -54,9 +54,13 @@ class OneLineParser(argparse.ArgumentParser):
         for word in takewhile(lambda word: word != "--", self.words):
             name = word.partition("=")[0]
             if _OPTION.fullmatch(name) and name not in known:
-                public = [each for each in known if known[each].help != argparse.SUPPRESS]
-                closest = get_close_matches(name, public, n=1)
-                suggestion = f", maybe you meant {closest[0]!r}?" if closest else ""
+                public = {  # with their dashes, any two short names would be similar
+                    each.lstrip("-"): each
+                    for each, action in known.items()
+                    if action.help != argparse.SUPPRESS
+                }
+                closest = get_close_matches(name.lstrip("-"), public, n=1)
+                suggestion = f", maybe you meant {public[closest[0]]!r}?" if closest else ""
                 return f"unrecognized arguments: {name}{suggestion}"
         return ""
 
