@@ -46,8 +46,9 @@ async def test_names_that_reach_into_a_double_barrier_are_refused(cluster):
     store = cluster.process()
     with pytest.raises(ValueError, match="use a colon"):
         store.double_barrier("a/b", 2, "c")
-    with pytest.raises(ValueError, match="must not be 'barrier'"):
-        store.group("barrier")
+    for name in ("barrier", "barrier/eu"):
+        with pytest.raises(ValueError, match="must not be 'barrier'"):
+            store.group(name)
 
 
 @in_virtual_time
