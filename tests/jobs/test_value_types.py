@@ -7,7 +7,7 @@ from decimal import Decimal
 from fractions import Fraction
 from ipaddress import IPv4Interface
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import pydantic
 import pytest
@@ -124,6 +124,29 @@ def test_unsupported_type_is_refused_by_name_at_the_declaration(store, annotatio
     }.items():
         with pytest.raises(TypeError, match=f"^{name} has an unsupported type: .*{cause}"):
             declare()
+
+
+def test_refusal_of_a_parameter_that_callers_may_omit_names_an_edit_that_works(store):
+    def typed(order: int, session: Handmade | None = None): ...
+
+    def edited(order: int, session: Any = None):
+        return order
+
+    with pytest.raises(TypeError, match=r"'session' .* never pass it, annotate it as Any"):
+        Jobs(store).task(name="t")(typed)
+    task = Jobs(store).task(name="t")(edited)
+    result = task.enqueue(7)
+    store.run_until_empty(task)
+    assert result.wait() == 7
+
+
+@pytest.mark.parametrize("items", [(each for each in [1]), range(2), {"a": 1}.values()])
+def test_refusal_of_an_iterable_that_is_no_container_names_the_remedy(store, items):
+    def take(value: Iterable[int]): ...
+
+    for send in (Jobs(store).task(name="t")(take).enqueue, store.queue("q", Iterable[int]).put):
+        with pytest.raises(TypeError, match="cannot be stored: convert it to a list"):
+            send(items)
 
 
 def test_result_that_is_not_kept_may_have_an_unsupported_annotation(store):

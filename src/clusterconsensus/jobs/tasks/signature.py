@@ -35,11 +35,7 @@ class Signature:
         self._function = function
         self._signature = signature_of(function)
         self._conversions = {
-            parameter.name: Conversion(
-                f"argument {parameter.name!r} of task {name!r}",
-                _argument_type(function, parameter),
-                is_plain=parameter.annotation is parameter.empty,
-            )
+            parameter.name: _conversion(function, parameter, name)
             for parameter in self._signature.parameters.values()
         }
         annotation = self._signature.return_annotation if keeps_result else Parameter.empty
@@ -157,6 +153,20 @@ def _positional_count(record: Record, names: list[str]) -> int:
             break
         count += 1
     return count
+
+
+def _conversion(function: Function, parameter: Parameter, task_name: str) -> Conversion:
+    """Return the conversion of a parameter's arguments."""
+    try:
+        return Conversion(
+            f"argument {parameter.name!r} of task {task_name!r}",
+            _argument_type(function, parameter),
+            is_plain=parameter.annotation is parameter.empty,
+        )
+    except TypeError as error:
+        if parameter.default is parameter.empty:
+            raise
+        raise TypeError(f"{error}. If callers never pass it, annotate it as Any") from None
 
 
 def _argument_type(function: Function, parameter: Parameter) -> Any:
