@@ -87,7 +87,7 @@ async def test_errors_on_a_line_equal_those_over_http(shops, names):
     on_line = await outcomes()
     assert query_runs == ["refusal", "bug"]
     assert sum(shops.groups) == 4
-    shops.monkeypatch.setattr(class_lines, "LARGE_BYTES", 0)
+    shops.monkeypatch.setattr(class_lines, "MAX_CALL_BYTES", 0)
     assert await outcomes() == on_line
     assert sum(shops.groups) == 4
     assert issubclass(on_line[0][0], SoldOut)
@@ -143,13 +143,36 @@ async def test_large_calls_and_results_leave_the_line_to_small_ones(shops):
     await shops.start()
     client = await shops.client()
     large = class_lines.LARGE_BYTES + 1
-    assert await client.call(Shop.echo, bytes(large), 0) == b""
+    assert await client.call(Shop.echo, bytes(class_lines.MAX_CALL_BYTES), 0) == b""
     assert shops.http == ["submit"]
     for _ in range(2):  # the first result shows that the method's results may be large
         assert await client.call(Shop.echo, b"\0", large) == bytes(large)
         assert await client.read(Shop.blob, large) == bytes(large)
     assert await client.call(Shop.add) == 1
     assert shops.http == ["submit", "submit", "read"]
+
+
+@with_shops
+async def test_calls_of_some_kilobytes_use_a_line_of_their_own(shops):
+    await shops.start()
+    client = await shops.client()
+    servers = {True: set(), False: set()}
+    add_call = ClassLineServer._add_call
+
+    def note_server(server, id, call):
+        servers[len(call.packed) > class_lines.LARGE_BYTES].add(server)
+        add_call(server, id, call)
+
+    shops.monkeypatch.setattr(ClassLineServer, "_add_call", note_server)
+    async with asyncio.timeout(PATIENCE):
+        while not servers[True]:  # the line opens in the background
+            await client.call(Shop.echo, bytes(10_000), 0)
+    shops.http.clear()
+    large = [client.call(Shop.echo, bytes(60_000), 0) for _ in range(20)]
+    assert await gather([*large, client.call(Shop.add)]) == [*[b""] * 20, 1]
+    assert not shops.http
+    assert len(servers[True]) == len(servers[False]) == 1
+    assert servers[True] != servers[False]
 
 
 @with_shops
@@ -274,7 +297,7 @@ async def test_follower_without_a_master_gives_the_errors_of_http(shops):
     await until(lambda: follower.status().master is None)
     on_line = await outcomes()
     assert shops.groups == [1]
-    shops.monkeypatch.setattr(class_lines, "LARGE_BYTES", 0)
+    shops.monkeypatch.setattr(class_lines, "MAX_CALL_BYTES", 0)
     assert await outcomes() == on_line
     assert [each.__name__ for each in on_line[::2]] == ["NoMasterError", "int"]
 

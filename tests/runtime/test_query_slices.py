@@ -28,7 +28,7 @@ async def test_slow_queries_run_in_separate_iterations_of_the_loop(shops, route)
     if route in ("line", "http", "watch"):
         reader = await shops.client()
     if route == "http":
-        shops.monkeypatch.setattr(class_lines, "LARGE_BYTES", 0)
+        shops.monkeypatch.setattr(class_lines, "MAX_CALL_BYTES", 0)
     read = functools.partial(reader.read, Reports.report)
     if route == "local":
         read = functools.partial(read, consistency="local")
@@ -67,7 +67,7 @@ async def test_query_whose_caller_has_gone_does_not_run(shops, route):
     member = await start(shops)
     reader = member if route == "member" else await shops.client()
     if route == "http":
-        shops.monkeypatch.setattr(class_lines, "LARGE_BYTES", 0)
+        shops.monkeypatch.setattr(class_lines, "MAX_CALL_BYTES", 0)
     with without_turns(shops.monkeypatch) as waiting:
         reads = asyncio.gather(*(reader.read(Reports.report, key) for key in range(3)))
         await until(lambda: waiting() == 3)

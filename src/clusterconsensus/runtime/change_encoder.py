@@ -95,6 +95,8 @@ class ChangeEncoder:
         self._admit, self._shallow_types = hooks.admit, hooks.shallow_changes
         if self._machine is not None and self._admit is None:
             self._admit = admission_of(self._machine)
+        # A hook may have modified a decoded change, and another codec may share it.
+        self._may_reuse_decoded = self._admit is None and type(codec) is MsgpackCodec
         # Each MessagePack container takes a byte, so short changes cannot be nested too deeply.
         self._shallow_bytes = MAX_NESTING if type(self._codec) is MsgpackCodec else 0
 
@@ -140,9 +142,12 @@ class ChangeEncoder:
                     f"{what}: {reason_of(error)}: {_shortened(change)}"
                 ) from error
         if self._machine is not None:
-            del decoded  # a large call is held in one decoded form at a time
+            if not (self._may_reuse_decoded and type(decoded) is list):
+                decoded = None  # a large call is held in one decoded form at a time
             room = self._max_bytes if may_attach else 0
-            data = machine.screen(self._machine, self._codec, data, room, self._feature_level)
+            data = machine.screen(
+                self._machine, self._codec, data, room, self._feature_level, decoded
+            )
             if len(data) > self._max_bytes:
                 raise InvalidChangeError(
                     f"{what} has {len(data)} bytes encoded with its defaults; max_change_bytes is "

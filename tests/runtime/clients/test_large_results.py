@@ -38,7 +38,7 @@ async def test_results_arrive_on_the_connections_that_wait_for_them(shops, names
     relay = await shops.relay()
     client = await shops.client(relay.address)
     if route == "http":
-        shops.monkeypatch.setattr(class_lines, "LARGE_BYTES", 0)
+        shops.monkeypatch.setattr(class_lines, "MAX_CALL_BYTES", 0)
         shops.monkeypatch.setattr(admission, "MAX_UNREAD_BYTES", 3 * MEGABYTE)
     shops.http.clear()
     relay.is_open.clear()

@@ -48,6 +48,12 @@ def split_unset(named: Any) -> tuple[Any, Unset]:
     return without_unset(named), msgspec.convert(named[UNSET_KEY], Unset)
 
 
+def packed_with_unset(call: bytes, unset: Unset) -> bytes:
+    """Return an encoded call with its unset fields, as a client sends it."""
+    parts = msgspec.msgpack.decode(call, type=list[msgspec.Raw])
+    return msgspec.msgpack.encode([*parts, unset])
+
+
 def size_without_unset(packed: bytes) -> int:
     """Return the size of a client's call without its unset fields, which a member can compress."""
     with suppress(msgspec.DecodeError):
