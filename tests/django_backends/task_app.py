@@ -1,5 +1,6 @@
 """Fixtures and helpers that run ``sample_tasks`` on a test store."""
 
+import inspect
 import io
 from datetime import timedelta
 from importlib import import_module
@@ -108,7 +109,8 @@ def in_store(app, function):
     """Call a function with the async store, in its event loop."""
 
     async def call():
-        return function(wrapped(app.store))
+        result = function(wrapped(app.store))
+        return await result if inspect.iscoroutinefunction(function) else result
 
     return bridge_of(app.store).call(call)
 

@@ -477,10 +477,8 @@ def test_forked_child_can_use_the_tasks_of_a_client_but_not_of_a_member(tmp_path
 
 
 @in_virtual_time
-@pytest.mark.parametrize(
-    ("extra", "seen"), [("ignore", {"id": 1}), ("forbid", {"id": 1, "rush": 2})]
-)
-async def test_old_worker_drops_a_new_field_unless_its_model_forbids_that(cluster, extra, seen):
+@pytest.mark.parametrize("extra", ["ignore", "forbid"])
+async def test_old_worker_leaves_a_task_with_a_new_field_to_a_new_one(cluster, extra):
     class Old(pydantic.BaseModel, extra=extra):
         id: int
 
@@ -499,7 +497,7 @@ async def test_old_worker_drops_a_new_field_unless_its_model_forbids_that(cluste
     async with old:
         await asyncio.sleep(10)
     async with new:
-        assert await result.wait() == seen
+        assert await result.wait() == {"id": 1, "rush": 2}
 
 
 def test_result_can_be_subscripted_with_or_without_its_store():

@@ -173,7 +173,7 @@ def unknown_type(order: Missing): ...  # noqa: F821
         (lambda jobs, task: jobs.task(7), "must be a function"),
         (lambda jobs, task: jobs.task(generator), "generator"),
         (lambda jobs, task: jobs.task(unknown_type), "'order' in task unknown_type"),
-        (lambda jobs, task: jobs.task(ambiguous), "annotation of argument 'day' of task"),
+        (lambda jobs, task: jobs.task(ambiguous), "argument 'day' of task .* unsupported type"),
         (lambda jobs, task: jobs.task(functools.partial(print)), "needs name="),
         (lambda jobs, task: jobs.task(name="t")(every_kind), "already registered"),
         (lambda jobs, task: jobs.task(name="x" * 201)(every_kind), "1 to 200"),

@@ -27,6 +27,7 @@ from clusterconsensus.machine.digests import digest
 from clusterconsensus.machine.digests.digest import digest_steps
 from tests.codec.values import Colour, Crate, Maker, Size
 from tests.harness.commands import process_output
+from tests.machine.digesting import digests, of, run_steps, shared_differences
 from tests.machine.helpers import Account, Bank, holding, restarted, untyped
 
 
@@ -75,29 +76,6 @@ class Profile(BaseModel, extra="allow"):
     recent: deque[float] = deque()
     seen: deque[datetime] = deque()
     _draft: bool = False
-
-
-def run_steps(machine, level=FEATURE_LEVEL):
-    """Return the digests of a machine and the number of steps."""
-    steps, count = digest_steps(machine, level), 0
-    try:
-        while True:
-            count += 1
-            next(steps)
-    except StopIteration as finished:
-        return finished.value, count
-
-
-def digests(machine):
-    return run_steps(machine)[0]
-
-
-def of(value, annotation=Any):
-    return digests(holding(annotation, value))
-
-
-def shared_differences(one, other):
-    return {key for key in one.keys() & other.keys() if one[key] != other[key]}
 
 
 def random_digests(*, backwards=False):

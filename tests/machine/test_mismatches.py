@@ -18,7 +18,7 @@ from clusterconsensus.feature_levels import FEATURE_LEVEL, KINDS_LEVEL, MISMATCH
 from clusterconsensus.machine.base import snapshot_at
 from clusterconsensus.machine.snapshots import encoder
 from tests.machine.helpers import holding
-from tests.machine.test_links import Plain, graph, installed, thread
+from tests.machine.linked import Plain, graph, installed, thread
 
 
 @dataclass

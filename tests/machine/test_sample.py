@@ -12,7 +12,7 @@ from clusterconsensus.machine.digests.digest import TEXT_SLICE
 from clusterconsensus.machine.digests.sample import START, Sample
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
 from tests.machine.helpers import holding
-from tests.machine.test_links import Plain, family
+from tests.machine.linked import Plain, family
 
 
 @dataclass

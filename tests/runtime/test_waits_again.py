@@ -198,6 +198,7 @@ def test_idle_sessions_are_looked_for_once_per_period():
 
         host = make_host()
         host.parts.replica.local.role, host.parts.applier.result_bytes = Role.MASTER, 0
+        host.parts.applier.sessions.outcome_bytes.return_value = 0
         loop = apply_loop.ApplyLoop(host, *(MagicMock() for _ in range(9)))
         loop.session_scan_at, period = 0, int(apply_loop.LOOK_FOR_IDLE_SESSIONS_SECONDS)
         count = calls(host.parts.applier.sessions.idle)

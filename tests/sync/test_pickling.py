@@ -9,7 +9,7 @@ from clusterconsensus.client import Client
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import StoreClient
 from clusterconsensus.testing import BlockingTemporaryStore
-from tests.sync.test_repr import RECIPES
+from tests.sync.all_recipes import RECIPES
 
 ADDRESS = "127.0.0.1:1"
 
