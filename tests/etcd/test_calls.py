@@ -20,6 +20,7 @@ from clusterconsensus.etcd.http2 import PREFACE, block, frame
 from clusterconsensus.etcd.leases import Leases
 from clusterconsensus.etcd.responses import grpc_prefix
 from clusterconsensus.etcd.schema import messages
+from clusterconsensus.runtime.requests import query_slices
 from clusterconsensus.settings import Settings
 from clusterconsensus.store import Store
 from tests.etcd.differences import text
@@ -128,10 +129,18 @@ def test_unread_responses_stay_within_budget_while_others_are_served(tmp_path, m
     run(main())
 
 
-def test_abandoned_calls_leave_no_cycle_that_holds_their_responses(tmp_path):
+@pytest.mark.parametrize("waits_for_turn", [False, True])
+def test_abandoned_calls_leave_no_cycle_that_holds_their_responses(
+    tmp_path, monkeypatch, waits_for_turn
+):
+    if waits_for_turn:  # as on a busy member
+        monkeypatch.setattr(query_slices, "PAUSE_ITERATIONS", 1_000)
+
     async def main():
         async with ours(tmp_path) as here:
             await here.store.put("k", bytes(200_000))
+            if waits_for_turn:
+                here.store.participant.client_access.driver().queries._slices._seconds = 0
             with left_in_cycles(asyncio.CancelledError) as errors:
                 async with sending(here, UNREAD):
                     await until(lambda: here.front._dispatcher.encoding.used)

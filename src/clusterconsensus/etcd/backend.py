@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable
+from functools import partial
 from hashlib import blake2b
 from typing import TypeVar
 
@@ -189,12 +190,10 @@ class Backend:
 
     async def _while_led(self, call: Awaitable[ResultT], failure: str) -> ResultT:
         """Await a call, or fail with the text ``failure`` after too long without a leader."""
-
-        def expire() -> None:
-            deadline.reschedule(0)
-
+        deadline = asyncio.timeout(None)
+        expire = partial(deadline.reschedule, 0)
         try:
-            async with asyncio.timeout(None) as deadline:
+            async with deadline:
                 self.leader.add(expire, self._leaderless_seconds)
                 return await call
         except TimeoutError:
@@ -203,3 +202,4 @@ class Backend:
             raise translated(error) from error
         finally:
             self.leader.discard(expire)
+            del deadline, expire  # they refer to the task, whose cancellation keeps this frame
