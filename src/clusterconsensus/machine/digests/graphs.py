@@ -168,7 +168,8 @@ def _take_apart(
 
     The layout of a record, and of one in a key, is added to ``layouts``.
     """
-    totals = dict.fromkeys(map(id, objects), _layout(type(objects[0]))[0])
+    owner_class: type = type(objects[0])
+    totals = dict.fromkeys(map(id, objects), _layout(owner_class)[0])
     others: list[_Parts] = []
     for column in _columns(state, objects, layouts):
         types = list(map(type, column[2]))

@@ -68,12 +68,15 @@ class TolerantDecoder:
                 raise error from error.__cause__  # this one has the whole path
             # After a ``TypeError``, only msgspec has failed to build the value in one piece.
             is_valid = isinstance(error, TypeError) and value is not plain
-            if not is_valid and self.counts.total() == counted:
-                name = type(plain).__name__
-                self.counts[name] += 1
-                if self._allowed is not None and self.counts[name] > self._allowed.get(name, 0):
-                    raise
+            if not is_valid and self.counts.total() == counted and not self._admit(plain):
+                raise
             return value
+
+    def _admit(self, plain: Any) -> bool:
+        """Count a mismatch, and return whether it is allowed."""
+        name = type(plain).__name__
+        self.counts[name] += 1
+        return self._allowed is None or self.counts[name] <= self._allowed.get(name, 0)
 
     def _from_parts(self, plain: Any, annotation: Any) -> Any:
         """Build the container or record that plain data stands for, or else return the data."""
@@ -112,6 +115,10 @@ class TolerantDecoder:
     def _record(self, data: dict[Any, Any], annotation: Any) -> Any:
         """Build a record, a named tuple or a ``TypedDict`` from its plain fields by key."""
         cls = class_of(annotation)
+        # This counts even beside other mismatches, since a large value is loaded without its parts.
+        lacks_keys = is_typeddict(cls) and not cls.__required_keys__ <= data.keys()
+        if lacks_keys and not self._admit(data):
+            raise msgspec.ValidationError(f"a {cls.__name__} lacks a required key")
         types = field_types(annotation)
         names = {field.key: field.name for field in record_fields(cls) or ()}
         values = {
