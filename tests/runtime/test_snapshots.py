@@ -16,6 +16,7 @@ import pytest
 
 from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import ParticipantClosedError, SnapshotError
+from clusterconsensus.runtime.environment import Probes
 from clusterconsensus.runtime.replicated_data import Capture
 from clusterconsensus.runtime.snapshots import snapshotter
 from clusterconsensus.runtime.snapshots.snapshotter import (
@@ -75,7 +76,7 @@ class Stand:
             applier=self.applier,
             snapshot_worker=worker or self.hand,
             environment=SimpleNamespace(
-                pause=self.pauses.append, cpu_seconds=lambda: next(self.cpu)
+                pause=self.pauses.append, cpu_seconds=lambda: next(self.cpu), internals=Probes()
             ),
         )
         self.snapshots = Snapshotter(host.parts, cast(SnapshotListener, self))
