@@ -41,7 +41,7 @@ def _with_items(source: Any, replace: Callable[[Any], Any]) -> Any:
         if cls is bytearray:
             return source.copy()
         if issubclass(cls, msgspec.Struct):
-            return msgspec.Struct.__copy__(source)
+            return msgspec.Struct.__copy__(source)  # type: ignore[attr-defined]
         if cls is not SimpleNamespace and has_compiled_base(cls):
             raise TypeError(f"a {cls.__qualname__} cannot be copied")
         return SimpleNamespace() if cls is SimpleNamespace else object.__new__(cls)

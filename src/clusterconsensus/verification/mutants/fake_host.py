@@ -8,6 +8,7 @@ from typing import Any, cast
 from clusterconsensus.consensus import events, messages
 from clusterconsensus.consensus.types import NO_MEMBER, Incarnation, Member
 from clusterconsensus.errors import DiskFullError, RemovedError
+from clusterconsensus.runtime.environment import Probes
 from clusterconsensus.runtime.host import MemberComponents, SnapshotCost
 from clusterconsensus.runtime.messenger import Messenger
 from clusterconsensus.runtime.status import ParticipantEvent
@@ -26,7 +27,10 @@ class FakeHost:
         self.now = 1_000.0
         self.settings = settings or Settings()
         environment = SimpleNamespace(
-            wall_seconds=lambda: 1.0, pause=lambda seconds: None, cpu_seconds=lambda: 0.0
+            wall_seconds=lambda: 1.0,
+            pause=lambda seconds: None,
+            cpu_seconds=lambda: 0.0,
+            internals=Probes(),
         )
         held = {
             "environment": environment,
