@@ -8,6 +8,9 @@ from dataclasses import dataclass, field, replace
 
 from clusterconsensus import Index, Machine, Refusal, Table
 from clusterconsensus.machine.indexes.catalog import TableIndexes, catalog_of, guard_indexes
+from clusterconsensus.machine.readings.earlier_state import read_beside_calls
+from clusterconsensus.machine.readings.references import Survey
+from tests.machine.readings.random_readings import finish, snapshot_of
 
 
 @dataclass
@@ -276,17 +279,29 @@ def run(seed, calls, size):
     machine, twin = Indexed(), Scanning()
     guard_indexes(machine)  # or a small table would be indexed again at each use
     outcomes = Counter()
-    for number in range(calls):
-        call = rng.getrandbits(32)
-        outcome = outcome_of(machine, call, size)
-        assert outcome == outcome_of(twin, call, size), (seed, number)
+
+    def call():
+        number = rng.getrandbits(32)
+        outcome = outcome_of(machine, number, size)
+        assert outcome == outcome_of(twin, number, size), (seed, outcomes.total())
         outcomes[outcome[0]] += 1
         if number % 5 == 0:
-            assert vars(machine) == vars(twin), (seed, number)
-            assert machine._look(random.Random(call)) == twin._look(random.Random(call))
+            assert vars(machine) == vars(twin), (seed, outcomes.total())
+            assert machine._look(random.Random(number)) == twin._look(random.Random(number))
             check_fresh(machine)
-        if rng.random() < 0.02:
-            data = machine.snapshot()
+
+    def some_calls():
+        while rng.random() < 0.1:
+            call()
+
+    while outcomes.total() < calls:
+        call()
+        if rng.random() < 0.03:  # take a snapshot beside further calls, and return to it
+            survey = Survey(machine)
+            finish(survey.steps(), some_calls)
+            steps = read_beside_calls(machine, snapshot_of(machine), survey.finish())
+            data = b"".join(finish(snapshot_of(machine)()))
+            assert b"".join(finish(steps, some_calls)) == data, (seed, outcomes.total())
             machine = rng.choice((machine, Indexed()))
             guard_indexes(machine)
             machine.install(io.BytesIO(data))

@@ -4,6 +4,7 @@
 
 import copy
 import io
+import itertools
 import pickle
 from collections import Counter
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ import pytest
 
 from clusterconsensus import Index, Machine, Refusal, Table, outbox, query
 from clusterconsensus.machine.indexes.catalog import catalog_of, guard_indexes, index_problems
+from clusterconsensus.simulation import check_state
 from clusterconsensus.testing import with_context
 from tests.machine.indexes.random_calls import check_fresh
 
@@ -348,6 +350,31 @@ def test_row_that_was_changed_behind_the_index_makes_it_start_over():
     house = guarded(House())
     object.__setattr__(house.lots[1], "ends", 0)
     assert house.move() == list(house.ending()) == [2, 1]
+
+
+def adding(key):
+    class Counts(Machine):
+        counts: Table[int, int] = {}
+        by_count = Index(counts, key)
+
+        def add(self, count: int) -> None:
+            self.counts[len(self.counts)] = count
+
+    return Counts
+
+
+@pytest.mark.slow
+def test_check_state_finds_a_key_that_depends_on_more_than_the_row():
+    def rules(key):
+        kind = adding(key)
+        findings = check_state(
+            lambda: kind(), lambda rng: ["add", [rng.randrange(9)], {}], changes=9
+        )
+        return [each.rule for each in findings.errors]
+
+    ticks = itertools.count()
+    assert rules(lambda count: count + next(ticks)) == ["indexes"]
+    assert rules(abs) == []
 
 
 def test_index_of_a_plain_dict_or_with_an_unknown_version_is_refused():

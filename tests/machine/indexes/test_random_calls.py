@@ -4,11 +4,13 @@ import pytest
 
 from clusterconsensus.machine.indexes import blocks, holders, lookup, sorting, upkeep
 from tests.machine.indexes.random_calls import run
+from tests.machine.readings.random_readings import use_short_steps
 from tests.support.searches import how_many
 
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
+    use_short_steps(monkeypatch)
     monkeypatch.setattr(blocks, "BLOCK", 4)
     monkeypatch.setattr(sorting, "SORTED_AT_ONCE", 8)
     monkeypatch.setattr(sorting, "PACKED_AT_ONCE", 2)
