@@ -85,6 +85,11 @@ class Upkeep:
         for table, changes in self._changes.items():
             changes.commit(self._values[table])
 
+    def close(self) -> None:
+        """Release the rows of a call that has ended."""
+        for changes in self._changes.values():
+            changes.close()
+
     def discard(self) -> None:
         """Give up the indexes, because a call has kept changes that were not checked."""
         self._catalog.tables = {}
@@ -108,8 +113,6 @@ class Changes:
         self._journal = journal
         self._pending: Pending | None = None
         self._view: weakref.ref[Table] | None = None
-        if indexes.written:  # by a call that was undone
-            indexes.written = []
         self._written = indexes.written
         self._noted_count = 0
         """How many of the written rows have their entries."""
@@ -310,19 +313,15 @@ class Changes:
 
     def commit(self, rows: Mapping[Any, Any]) -> None:
         """Note the entries and the parts of the changed rows, which the table has now."""
-        seen = self._journal.seen
-        del self._journal  # its steps refer to this object
         indexes = self._catalog.tables[self._table] = self._replacement or self._indexes
         indexes.rows = rows
         indexes.size = len(rows)
-        if self._written:
-            indexes.written = []
         holders = indexes.holders
         if holders is None or self._replacement or not self._watched:
             return
         indexes.is_stale = True  # in case of a ``MemoryError``
         replaced = (mutable_parts(row) for _, row in self._written if row is not NO_ROW)
-        holders.unlink(self._watched, chain(seen, map(id, chain(*replaced))))
+        holders.unlink(self._watched, chain(self._journal.seen, map(id, chain(*replaced))))
         for key, entries in self._filed.values():
             if key in rows:
                 holders.link(key, rows[key])
@@ -330,6 +329,12 @@ class Changes:
             else:
                 indexes.filed.pop(key, None)
         indexes.is_stale = False
+
+    def close(self) -> None:
+        """Release the rows, because a snapshot beside calls gives up on any that is kept."""
+        del self._journal  # its steps refer to this object
+        if self._written:
+            self._indexes.written = []
 
 
 class _Probe:
