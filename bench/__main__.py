@@ -30,7 +30,7 @@ from bench.compare.store import scenarios
 from bench.compare.store.deployments import VARIANTS
 from bench.compare.tasks import scenarios as tasks
 from bench.compare.web import scenarios as web
-from bench.engine import costs
+from bench.engine import call_costs, costs
 from bench.engine.atomic import run as atomic
 from bench.engine.cluster import run as ours
 from bench.engine.growth import run as growth
@@ -247,6 +247,7 @@ class Benchmark:
 
     def _costs(self, path: Path) -> None:
         costs.measure(self.figures, path / "costs", self._plan.load_seconds / 2)
+        call_costs.measure(self.figures, path / "call_costs", self._plan.load_seconds / 2)
 
     def _limits(self, path: Path) -> None:
         limits.measure(self.figures, path / "limits", quick=self._plan.rounds == 1)

@@ -10,7 +10,7 @@ import resource
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from bench.support.figures import Figures, cpu_seconds
@@ -32,6 +32,12 @@ class Row:
     note: str
 
 
+@cache
+def sample_rows() -> list[Row]:
+    """Return 2,000 records."""
+    return [Row(number, f"name {number}", 3 * number, "a short note") for number in range(2000)]
+
+
 def measure(figures: Figures, directory: Path, seconds: float) -> None:
     """Measure the ``costs.*`` figures, each for about ``seconds``."""
     directory.mkdir(parents=True)
@@ -43,12 +49,10 @@ def measure(figures: Figures, directory: Path, seconds: float) -> None:
         with sync.StoreClient(addresses) as store:
             store.put("key", b"v" * 100)
             for name, operation in (_commands(addresses[0]) | _operations(store)).items():
-                figures.add(f"costs.{name}", _cpu_ms(operation, members, seconds), "ms")
+                figures.add(f"costs.{name}", cpu_ms(operation, members, seconds), "ms")
 
 
 def _operations(store: sync.StoreClient) -> dict[str, Callable[[], object]]:
-    rows = [Row(number, f"name {number}", 3 * number, "a short note") for number in range(2000)]
-
     def lock() -> None:
         with store.lock("lock"):
             pass
@@ -58,7 +62,7 @@ def _operations(store: sync.StoreClient) -> dict[str, Callable[[], object]]:
         "range_of_one_key": partial(store.range, "key"),
         "put": partial(store.put, "key", b"v" * 100),
         "lock_and_release": lock,
-        "put_many_2000": partial(store.queue("rows", Row).put_many, rows),
+        "put_many_2000": partial(store.queue("rows", Row).put_many, sample_rows()),
         "put_1_mb": partial(store.put, "blob", os.urandom(1_000_000)),
     }
 
@@ -75,7 +79,7 @@ def _commands(address: str) -> dict[str, Callable[[], object]]:
     }
 
 
-def _cpu_ms(operation: Callable[[], object], members: list[int], seconds: float) -> float:
+def cpu_ms(operation: Callable[[], object], members: list[int], seconds: float) -> float:
     """Return the mean CPU time of an operation in the caller, its commands and the members."""
 
     def used() -> float:
