@@ -9,8 +9,9 @@ from tests.support.documents import example
 @pytest.fixture
 def names():
     names = {"__name__": __name__}
-    for name in ("class", "tags", "migration"):
-        exec(example(f"indexes/{name}"), names)
+    exec(example("indexes/class"), names)
+    exec(example("indexes/tags"), names)
+    exec(example("indexes/migration"), names)
     return names
 
 

@@ -103,13 +103,17 @@ class Definition:
 
     def error_for(self, key: Any, row: Any) -> TypeError:
         """Return the error for a row that is ``BROKEN``."""
-        error = TypeError(f"the index {self.name} failed for {self.table}[{key!r:.80}]")
+        text = f"the index {self.name} failed for {self.table}[{key!r:.80}]"
         try:
             self._compute(key, row)
-        except Exception as cause:
-            error.args = (f"{error}: {type(cause).__name__}: {cause}",)
-            error.__cause__ = cause
-        return error
+        except Exception as cause:  # a variable for the result would form a cycle with the row
+            return _caused_by(cause, TypeError(f"{text}: {type(cause).__name__}: {cause}"))
+        return TypeError(text)
+
+
+def _caused_by(cause: Exception, error: TypeError) -> TypeError:
+    error.__cause__ = cause
+    return error
 
 
 def index_key_in(entry: bytes, tie: bytes) -> bytes:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
-from operator import is_
 from typing import Any, NamedTuple
 
 from clusterconsensus.codec.annotations import field_types
@@ -22,8 +21,9 @@ from clusterconsensus.util.tracking import acyclic
 
 class _Shared(NamedTuple):
     keys: set[Any]
-    content: list[Any]
-    """What the part referred to after the last call. If it still does, its rows need no look."""
+    content: list[int]
+    """The ids of what the part referred to after the last call. If it still does, its rows need no
+    look. During a call, the journal keeps those objects, and so their ids."""
 
 
 class Holders:
@@ -74,9 +74,8 @@ class Holders:
     def holders_if_changed(self, part: Any) -> Collection[Any]:
         """Return the keys of the rows that share a part, or none if the part is unchanged."""
         keys, before = self.shared[id(part)]
-        now = _content_of(part)
-        is_same = len(now) == len(before) and all(map(is_, now, before))
-        return () if is_same else keys
+        is_buffer = hasattr(part, "__buffer__")  # it has no references, so it counts as changed
+        return keys if is_buffer or _content_of(part) != before else ()
 
 
 def mutable_parts(row: Any) -> Iterable[Any]:
@@ -108,7 +107,5 @@ def _is_only_part(kind: Any) -> bool:
         return False
 
 
-def _content_of(part: Any) -> list[Any]:
-    references = [each for save in LAYOUTS[type(part)] for each in save(part, [])]
-    is_buffer = hasattr(part, "__buffer__")  # it has no references, so it always counts as changed
-    return [object()] if is_buffer else references
+def _content_of(part: Any) -> list[int]:
+    return [id(each) for save in LAYOUTS[type(part)] for each in save(part, [])]

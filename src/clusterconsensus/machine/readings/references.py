@@ -8,7 +8,7 @@ import gc
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping, Set
-from itertools import accumulate, batched, chain, compress, repeat
+from itertools import accumulate, chain, compress, repeat
 from sys import getrefcount
 from typing import Any
 from weakref import getweakrefcount
@@ -148,11 +148,7 @@ class Census:
         """Count the references from a machine's indexes, through which no call changes anything."""
         for indexes in _indexed_tables(machine):
             self._explain(id(indexes.rows), 1)
-            shared = [*indexes.holders.shared.values()] if indexes.holders else []
-            for batch in batched(shared, STEP_OBJECTS // 4, strict=False):
-                for part in without_atoms([part for each in batch for part in each.content]):
-                    self._explain(id(part), 1)
-                yield
+            yield
 
     def _note_batch(self, batch: list[Any], weight: int, first_met: set[int]) -> None:
         counts, base = _counts_of(batch)
