@@ -77,9 +77,11 @@ def test_timer_is_added_edited_and_removed_without_a_divergence(tmp_path):
 """
     before = original.partition("\n")[2] + announce
     added = example("timers/added").replace("    ...  # as before\n", before)
-    edited = with_method(added, example("timers/edited")).replace("version=2,", "version=3,", 1)
-    stopped = with_method(edited, example("timers/stopped")).replace("version=3,", "version=4,")
-    removed = stopped[: stopped.index("    def outdated")].replace("=4,", "=5, oldest_version=4,")
+    edited = with_method(added, example("timers/edited")).replace(" version=2", " version=3", 1)
+    stopped = with_method(edited, example("timers/stopped")).replace(" version=3", " version=4", 1)
+    removed = stopped[: stopped.index("    def outdated")].replace(
+        "=4)", "=5, oldest_version=4)", 1
+    )
     first = defined(original)
 
     async def main():
