@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from datetime import datetime, time
 from enum import Enum
-from itertools import chain, compress, repeat
+from itertools import chain, compress
 from operator import attrgetter
 from typing import Any
 
@@ -99,9 +99,9 @@ def _parts(kind: Any, ones: list[Any], others: list[Any]) -> _Columns | None:
 
 def _model_columns(kind: Any, models: list[Any]) -> list[list[Any]]:
     """Return each field of some models, and their extra fields."""
-    stored = list(map(vars, models))  # no deprecation warning
-    fields = (map(dict.get, stored, repeat(name), repeat(UNSET)) for name in kind.model_fields)
-    return [*map(list, fields), column_of("__pydantic_extra__", models)]
+    stored: list[Any] = list(map(vars, models))  # no deprecation warning
+    fields = [[each.get(name, UNSET) for each in stored] for name in kind.model_fields]
+    return [*fields, column_of("__pydantic_extra__", models)]
 
 
 def _joined(ones: list[Any], others: list[Any]) -> _Columns:

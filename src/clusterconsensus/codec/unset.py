@@ -178,7 +178,7 @@ def _are_flat_models(values: Collection[Any]) -> bool:
     """Return whether values are models that hold only scalars."""
     if not all(is_model(kind) and not is_root_model(kind) for kind in set(map(type, values))):
         return False
-    fields = chain.from_iterable(map(dict.values, map(vars, values)))
+    fields = chain.from_iterable(vars(each).values() for each in values)
     has_extra = any(map(attrgetter("__pydantic_extra__"), values))
     return not has_extra and LEAVES.issuperset(map(type, fields))
 
