@@ -61,7 +61,7 @@ def test_planted_fault_gives_a_wrong_result_that_the_comparison_finds(fault, mon
     monkeypatch.setattr(EarlierState, "_find_exposed", lambda _: iter(()))
 
     def search():
-        for seed in range(1, 400, 2):  # those with caches
+        for seed in range(3, 1200, 6):  # with caches, but no cycles that a fault could loop in
             with suppress(SpoiledError):
                 compare_with_stopped(seed)
 
