@@ -60,6 +60,9 @@ class Bank(Machine):
             if sum(self.cents.values()) != 100:
                 raise
 
+    def pay_by_helper(self, target: str) -> None:
+        Bank.pay_unless_broken.__wrapped__(self, target)
+
     def pay_by_apply(self, target: str) -> None:
         with suppress(KeyError):
             self.apply(["transfer", [target, 1], {}], self.context)
@@ -119,8 +122,9 @@ def test_repetition_gets_the_same_arguments_ids_and_random_numbers(bank):
     assert not {*bank.drain(["nobody"])} & {*drawn}, "a context that is left over must go on"
 
 
-def test_handler_that_may_raise_again_sees_no_half_call(bank):
-    bank.pay_unless_broken("nobody")
+@pytest.mark.parametrize("method", [Bank.pay_unless_broken, Bank.pay_by_helper])
+def test_handler_that_may_raise_again_sees_no_half_call(bank, method):
+    method(bank, "nobody")
     assert bank.cents == {"ada": 100, "bob": 0}
 
 
@@ -173,3 +177,68 @@ def test_log_of_the_last_release_keeps_its_half_call_and_its_copy(tmp_path, tmp_
 
     assert books_after(unpacked(PREVIOUS.commit, tmp_path_factory), "1") == [b"70", b"1"]
     assert books_after(ROOT / "src", "2") == [b"70", b"1"]
+
+
+class Queue(Machine):
+    jobs: dict[int, int] = {}
+    table: Table[int, int] = {}
+
+    def fill(self, name: str, removed: int) -> None:
+        rows = getattr(self, name)
+        rows.update(dict.fromkeys(range(10), 0))
+        for key in range(removed):
+            del rows[key]
+
+    def take(self, name: str, key: int) -> None:
+        del getattr(self, name)[key]
+        raise Refusal("busy")
+
+    def split(self, name: str, key: int) -> None:
+        getattr(self, name).update(dict.fromkeys(range(100, 200), 0))
+        raise Refusal("busy")
+
+    def try_all(self, name: str, method: str, removed: int = 0) -> list[int]:
+        if removed:
+            self.fill(name, removed)
+        tried = []
+        for key in getattr(self, name):
+            tried.append(key)
+            with suppress(Refusal):
+                getattr(self, method)(name, key)
+        return tried
+
+    def take_some(self) -> None:
+        del self.jobs[0]
+        for key in list(self.jobs):
+            with suppress(Refusal):
+                self.take("jobs", key)
+
+
+@pytest.mark.parametrize("method", ["take", "split"])
+@pytest.mark.parametrize("name", ["jobs", "table"])
+def test_loop_skips_no_item_after_a_failed_inner_call_has_changed_the_keys(name, method):
+    queue = Queue()
+    queue.fill(name, 3)
+    assert queue.try_all(name, method) == [*range(3, 10)]
+
+
+@pytest.mark.parametrize("method", ["take", "split"])
+def test_loop_skips_no_item_that_its_own_call_has_added_to_a_table(method):
+    assert Queue().try_all("table", method, removed=3) == [*range(3, 10)]
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("method", ["take", "split"])
+def test_loop_that_would_lose_its_position_fails_the_call(method):
+    queue = Queue()
+    queue.fill("jobs", 0)
+    with pytest.raises(RuntimeError, match="loop over a copy"):
+        queue.try_all("jobs", method, removed=3)
+    assert [*queue.jobs] == [*range(10)]
+
+
+def test_loop_over_a_copy_may_follow_a_removal():
+    queue = Queue()
+    queue.fill("jobs", 0)
+    queue.take_some()
+    assert [*queue.jobs] == [*range(1, 10)]

@@ -9,19 +9,25 @@ attempt gives a savepoint to all. So does the only attempt of a call that could 
 import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, TracebackType
 from typing import Any
 
 from clusterconsensus.machine.atomic.journal import Journal
 from clusterconsensus.machine.atomic.layouts import Layouts
+from clusterconsensus.machine.atomic.loops import FirstKeys
 
 EVERY_CALL = range(2**62)
+_STEPS_TO_INNER_CALL = 4
+"""The length of a traceback from ``Call.run``, through a method and a wrapper, to ``run_inner``."""
 
 
 class InnerCalls:
     """The inner calls of one attempt, which are numbered from 1."""
 
-    __slots__ = ("count", "failed", "first_error", "protected")
+    __slots__ = (
+        *("count", "failed", "first_error", "first_keys", "first_traceback"),
+        *("has_loop", "has_lost_position", "protected"),
+    )
 
     def __init__(self, protected: Collection[int] = ()) -> None:
         self.protected = protected
@@ -29,19 +35,34 @@ class InnerCalls:
         self.failed: set[int] = set()
         """The calls that have raised without one."""
         self.first_error: Exception | None = None
+        self.first_traceback: TracebackType | None = None
+        """That of ``first_error`` when it left the inner call."""
         self.count = 0
+        self.has_loop = False
+        """Whether a failed inner call has stopped a loop, in this attempt or an earlier one."""
+        self.first_keys: FirstKeys | None = None
+        self.has_lost_position = False
+        """Whether that loop may have skipped items, so that the call must fail."""
 
-    def may_have_caught(self, function: Callable[..., Any], error: BaseException | None) -> bool:
-        """Return whether a method that has returned, or raised, may have seen half a call."""
-        if not self.failed or isinstance(error, MemoryError):
+    def may_have_caught(self, function: Callable[..., Any], error: BaseException) -> bool:
+        """Return whether a method that has raised may have seen half a call, or skipped items."""
+        if not (self.failed or self.has_lost_position) or isinstance(error, MemoryError):
             return False
         if error is self.first_error:  # a handler may have looked at the state, and raised again
-            return bool(_code_of(function).co_exceptiontable)
-        return error is None or isinstance(error, Exception)
+            traceback = error.__traceback__
+            for _ in range(_STEPS_TO_INNER_CALL):
+                traceback = traceback and traceback.tb_next
+            has_passed_helper = traceback is not self.first_traceback
+            return has_passed_helper or bool(function.__code__.co_exceptiontable)
+        return isinstance(error, Exception)
 
-    def next_attempt(self) -> InnerCalls:
-        """Return the inner calls of the attempt that follows a failure."""
-        return InnerCalls(EVERY_CALL if self.protected else self.failed)
+    def next_attempt(self, saved: Iterable[Any]) -> InnerCalls:
+        """Return the inner calls of the attempt that follows a failure, given what it has saved."""
+        following = InnerCalls(EVERY_CALL if self.protected else self.failed)
+        if self.has_loop:
+            following.has_loop = True
+            following.first_keys = FirstKeys(saved)
+        return following
 
 
 def saved_arguments(machine: object, values: Iterable[Any], layouts: Layouts) -> Journal | None:
