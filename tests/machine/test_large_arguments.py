@@ -7,6 +7,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import msgspec
+import pydantic
 import pytest
 
 from clusterconsensus import InvalidChangeError, Machine
@@ -29,7 +30,14 @@ class Marker:
     id: UUID = field(default_factory=uuid4)
 
 
+class Pin(pydantic.BaseModel):
+    x: int
+    id: UUID = pydantic.Field(default_factory=uuid4)
+
+
 class Chart(Machine):
+    def pin(self, markers: list[Pin]) -> None: ...
+
     def draw(self, points: list[Point]) -> None: ...
 
     def mark(self, markers: list[Marker]) -> None: ...
@@ -63,9 +71,10 @@ def test_checks_of_a_call_need_one_plain_and_one_typed_copy(name, record, limit)
 
 
 @pytest.mark.slow
-def test_large_call_still_logs_an_omitted_id():
+@pytest.mark.parametrize("name", ["mark", "pin"])
+def test_large_call_still_logs_an_omitted_id(name):
     markers = [*[Marker(1)] * 2_000, {"x": 2}]
-    _, _, named = msgspec.msgpack.decode(screened(["mark", [], {"markers": markers}]))
+    _, _, named = msgspec.msgpack.decode(screened([name, [], {"markers": markers}]))
     assert named["markers"][-1].keys() == {"x", "id"}
 
 
