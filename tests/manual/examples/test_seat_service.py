@@ -230,7 +230,7 @@ def test_browser_follows_a_seat_through_an_expiry_and_a_restart(tmp_path):
 @pytest.mark.slow
 def test_server_exits_when_an_error_stops_its_member(tmp_path):
     program = example("service/program").replace(
-        "bookings = self.bookings.items()", "raise StateFailedError('the disk is gone')"
+        "return list(self.expiring(at_most=now))", "raise StateFailedError('the disk is gone')"
     )
     (tmp_path / "broken.py").write_text(f"from clusterconsensus import StateFailedError\n{program}")
     variables = environment(cluster="seats", directory=tmp_path / "data")
