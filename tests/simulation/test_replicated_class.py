@@ -11,7 +11,7 @@ from clusterconsensus import Machine, OutboxHandler, Refusal, Settings, Table, o
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine.readings.earlier_state import EarlierState
 from clusterconsensus.runtime.versions.repair import digester
-from clusterconsensus.simulation import Cluster, OwnWorkload, World, draw, run
+from clusterconsensus.simulation import Cluster, OwnWorkload, World, draw, machine, run
 from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
 from tests.machine.readings.random_readings import finish
@@ -197,3 +197,32 @@ def test_command_says_once_that_an_outbox_without_a_handler_is_not_tested(option
     done = run_process(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stderr.count("the outbox Shop.unpaid is not tested") == (not options)
+
+
+@pytest.mark.essential
+def test_dropped_digest_does_not_answer_the_next_comparison(monkeypatch):
+    digesters = {}
+    initialize = digester.Digester.__init__
+
+    def record(self, host):
+        initialize(self, host)
+        digesters[host.parts.applier.state] = self
+
+    monkeypatch.setattr(digester.Digester, "__init__", record)
+    monkeypatch.setattr(machine, "reading_pauses", lambda rng: [0.0] * 200 + [1.0])
+
+    async def main(cluster, b):
+        async def compare_twice(member):
+            await member.call(Shop.order, 5)
+            own, summaries = digesters[member.state], []
+            own.request(member.status().applied_sequence, summaries.append, with_digests=True)
+            own.advance()
+            await asyncio.sleep(0.001)  # its steps have finished, and it is in its last pause
+            assert own.is_busy
+            own.request(10**6, summaries.append, with_digests=True)
+            await asyncio.sleep(0.001)
+            return summaries
+
+        return await b.ask(compare_twice)
+
+    assert scenario(main) == []
