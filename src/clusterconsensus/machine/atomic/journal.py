@@ -9,7 +9,13 @@ from typing import Any, TypeVar
 
 from clusterconsensus.codec.kinds import CONTAINERS, MUTABLE_CONTAINERS
 from clusterconsensus.machine.atomic.columns import BulkSaver, Columns, bulk_saver_of
-from clusterconsensus.machine.atomic.layouts import LAYOUTS, Layouts, Step, restorer_of
+from clusterconsensus.machine.atomic.layouts import (
+    LAYOUTS,
+    LEVEL_10_LAYOUTS,
+    Layouts,
+    Step,
+    restorer_of,
+)
 from clusterconsensus.machine.atomic.observers import Observer
 
 T = TypeVar("T")
@@ -29,15 +35,14 @@ _restore_dict = restorer_of(dict)
 class Journal:
     """The steps that undo one call."""
 
-    __slots__ = (
-        *("costs", "given", "is_closed", "layouts", "observers"),
-        *("reads_ahead", "savepoint", "seen", "steps"),
-    )
+    savepoint: Journal | None = None
+    """While an inner call can be undone by itself, its journal. That saves everything again."""
+    observers: tuple[Observer, ...] = ()
+    """The snapshot or digest that is in progress, if any."""
+    is_closed = False
 
-    def __init__(self, layouts: Layouts, *, reads_ahead: bool = False) -> None:
+    def __init__(self, layouts: Layouts) -> None:
         self.layouts = layouts
-        self.reads_ahead = reads_ahead
-        """Whether the scan of a table may save items that it has not reached yet."""
         self.steps: list[Step] = []
         self.seen: dict[int, Any] = {}
         """The saved objects by id. Holding them keeps their ids unique."""
@@ -45,11 +50,11 @@ class Journal:
         """The values that the call has put into tables."""
         self.costs: dict[str, int] = {}
         """The work of saving each attribute."""
-        self.savepoint: Journal | None = None
-        """While an inner call can be undone by itself, its journal. That saves everything again."""
-        self.observers: tuple[Observer, ...] = ()
-        """The snapshot or digest that is in progress, if any."""
-        self.is_closed = False
+
+    @property
+    def reads_ahead(self) -> bool:
+        """Whether the scan of a table may save items that it has not reached yet."""
+        return self.layouts is not LEVEL_10_LAYOUTS
 
     def save(self, value: T, attribute: str) -> T:
         """Save a value of an attribute and all that it reaches, unless that was done. Return it.
@@ -72,12 +77,13 @@ class Journal:
         pending = [value]
         try:
             for each in pending:  # the list grows
-                if id(each) in seen or not (layout := layouts[type(each)]):
+                if not (layout := layouts[type(each)]) or (key := id(each)) in seen:
                     continue
-                seen[id(each)] = each
+                seen[key] = each
                 cost += OBJECT_COST
                 for save_part in layout:
-                    references = save_part(each, steps)
+                    if not (references := save_part(each, steps)):
+                        continue
                     cost += len(references) * REFERENCE_COST
                     if atoms.issuperset(map(type, references)):
                         continue
@@ -137,9 +143,9 @@ class Journal:
             return self.save(value, attribute)
         if self.savepoint is not None:
             self.savepoint.save_flat(value, attribute)
-        if id(value) not in self.seen:
+        if (key := id(value)) not in self.seen:
             items: Any = value
-            self.seen[id(items)] = items
+            self.seen[key] = items
             if kind is dict:  # its saver would also list the items
                 self.steps.append((_restore_dict, items, items.copy()))
             elif kind in MUTABLE_CONTAINERS:
