@@ -30,6 +30,11 @@ class Order:
     count: int = 1
 
 
+@dataclass(eq=False)
+class Folder:
+    parent: Folder | None
+
+
 class Shop(Machine):
     orders: dict[int, Order] = {}  # noqa: RUF012
     calls: int = 0
@@ -57,6 +62,12 @@ class Shop(Machine):
     @query
     def order(self, number: int) -> Order:
         return self.orders[number]
+
+    @query
+    def cycle(self) -> Folder:
+        folder = Folder(None)
+        folder.parent = folder
+        return folder
 
     @query
     def total(self, counts: dict[int, int]) -> int:
@@ -206,6 +217,7 @@ def test_failures_name_their_cause(served):
                 (["read", "count"], "is not a query"),
                 (["read", "total", "many"], "quote JSON for the shell"),
                 (["read", "order", "9"], "query raised KeyError: 9"),
+                (["read", "cycle"], "a long chain of records, return their keys"),
             ):
                 status, output, error = await command(*line)
                 assert (status, output, expected in error) == (4, "", True), error
