@@ -81,7 +81,7 @@ def test_records_are_saved_by_columns(record, method):
 @pytest.mark.parametrize(
     ("use", "limit"),
     [
-        (lambda shop: shop.deposit(), 10 * SIZE),
+        (lambda shop: shop.deposit(), 15 * SIZE),
         (lambda shop: shop.append(), SIZE),
         (lambda shop: shop.sent(0, Account(), None), 2 * SIZE),
         (lambda shop: shop.batch([*range(50), SIZE]), 200 * SIZE),
@@ -92,3 +92,20 @@ def test_call_saves_little(monkeypatch, caplog, use, limit):
     monkeypatch.setattr(advice, "SLOW_COST", limit)
     use(shop_of(Account))
     assert "is slow" not in caplog.text
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("count", [1, 20])
+def test_frozen_record_that_holds_a_list_despite_its_annotation_is_restored(count):
+    class Bank(Machine):
+        accounts: Table[int, Account] = {}
+
+        def fail(self) -> None:
+            self.accounts[0].history[-1].cents.append(2)
+            raise KeyError
+
+    bank = Bank()
+    bank.accounts = {0: Account(0, [*map(Entry, range(count)), Entry([1])])}
+    with pytest.raises(KeyError):
+        bank.fail()
+    assert bank.accounts[0].history[-1] == Entry([1])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
+from operator import attrgetter
 from typing import Any, TypeVar
 
 from clusterconsensus.codec.kinds import CONTAINERS, MUTABLE_CONTAINERS
@@ -115,6 +116,10 @@ class Journal:
                 kinds = dict.fromkeys(map(type, column))
             for kind in filter(layouts.__getitem__, kinds):
                 group = [each for each in column if type(each) is kind]
+                fields = layouts.frozen_fields.get(kind)
+                if fields and self._hold_only_atoms(group, fields):
+                    cost += len(group) * len(fields) * REFERENCE_COST
+                    continue
                 save = bulk_saver_of(kind) if len(group) >= MIN_BULK else None
                 if save is None or (saved := self._save_new(group, save)) is None:
                     others += group
@@ -122,6 +127,14 @@ class Journal:
                     columns += saved
                     cost += len(group) * BULK_OBJECT_COST + sum(map(len, saved)) * REFERENCE_COST
         return cost
+
+    def _hold_only_atoms(self, records: list[Any], fields: Iterable[str]) -> bool:
+        """Return whether some fields of records have nothing to save, whatever their annotation."""
+        try:
+            kinds = [set(map(type, map(attrgetter(name), records))) for name in fields]
+        except AttributeError:  # a field is unset
+            return False
+        return not any(map(self.layouts.__getitem__, set().union(*kinds)))
 
     def _save_new(self, group: list[Any], save: BulkSaver) -> Columns | None:
         """Call a ``BulkSaver`` with those of some objects that were not saved yet."""
