@@ -354,6 +354,8 @@ class InvariantChecker:
 
     def _on_master(self, member: Observed) -> None:
         ballot = member.running.master.ballot
+        if member.local.is_established and self.masters.get(ballot) == member.name:
+            return  # its election was checked, and this turn may have changed the voters
         if self.masters.setdefault(ballot, member.name) != member.name:
             self.fail("I-2", f"{member} and {self.masters[ballot]} both lead in {ballot}")
         self.rules.may_stand(member, ballot, recovering=member.recovering)
