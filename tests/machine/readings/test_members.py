@@ -4,6 +4,7 @@
 
 import asyncio
 import logging
+import weakref
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -17,6 +18,7 @@ from clusterconsensus.machine.readings.earlier_state import EarlierState
 from clusterconsensus.machine.readings.references import Survey
 from clusterconsensus.runtime.offline_applier import OfflineApplier
 from clusterconsensus.runtime.snapshots import pause_warning
+from clusterconsensus.runtime.snapshots.pause_warning import PauseWarning
 from clusterconsensus.runtime.snapshots.snapshotter import Snapshotter
 from clusterconsensus.runtime.versions.repair.summary import content_of
 from tests.machine.readings.random_readings import digest_of, finish, use_short_steps
@@ -53,6 +55,10 @@ class Bank(Machine):
         if not remembered:
             remembered[0] = self.accounts[ROWS - 1]
         remembered[0].cents += 1
+
+    def pay_and_forget(self) -> None:
+        account = remembered.pop(0) if remembered else self.accounts[ROWS - 1]
+        account.cents += 1
 
     def pay_all(self) -> None:
         for account in self.accounts.values():
@@ -127,6 +133,67 @@ def test_snapshot_during_calls_and_the_later_log_restore_the_state(
     run(main())
     assert bool(calls_beside) != is_held
     assert ("because accounts would need more than 100 objects" in caplog.text) == is_held
+
+
+def remember_account(bank):
+    remembered[0] = bank.accounts[ROWS - 1]
+
+
+def remember_weakly(bank):
+    remembered[0] = weakref.proxy(bank.accounts[ROWS - 1])
+
+
+def read_account(bank):
+    return bank.accounts[ROWS - 1]
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("phase", [Survey, EarlierState])
+@pytest.mark.parametrize("query", [remember_account, remember_weakly, read_account])
+def test_row_that_a_query_keeps_and_a_call_drops_is_saved_as_it_was(
+    tmp_path, monkeypatch, phase, query
+):
+    async def main():
+        async with cluster(tmp_path, settings=SETTINGS) as members:
+            bank = Bank()
+            await members.form("a", state=bank)
+            member = members["a"]
+            await member.call(Bank.fill)
+            snapshot = asyncio.ensure_future(member.snapshot())
+            await until_observed(bank, phase)
+            await member.read(query)
+            is_paused[0] = False
+            await until_observed_or_done(bank, snapshot)
+            await member.call(Bank.pay_and_forget)
+            is_paused[1] = False
+            await snapshot
+            await members.stop("a")
+            restarted = Bank()
+            await members.start("a", state=restarted)
+            assert (await members["a"].read(read_account)).cents == 1
+
+    async def until_observed_or_done(bank, snapshot):
+        observed = asyncio.ensure_future(until_observed(bank))
+        await asyncio.wait([observed, snapshot], return_when=asyncio.FIRST_COMPLETED)
+        observed.cancel()
+
+    def paused_steps(survey):
+        yield from steps(survey)
+        while is_paused[0] and phase is Survey:
+            yield
+
+    def paused_read(state, reader):
+        while is_paused[1]:
+            yield
+        return (yield from read(state, reader))
+
+    is_paused, steps, read = [True, True], Survey.steps, EarlierState.read
+    monkeypatch.setattr(Survey, "steps", paused_steps)
+    monkeypatch.setattr(EarlierState, "read", paused_read)
+    reasons = []
+    monkeypatch.setattr(PauseWarning, "on_pause", lambda _, __, reason: reasons.append(reason))
+    run(main())
+    assert any("a query has kept" in each for each in reasons) == (query is not read_account)
 
 
 def request_digests(member):

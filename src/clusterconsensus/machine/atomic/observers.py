@@ -16,6 +16,12 @@ class Observer(Protocol):
     def on_call_ended(self, values: Mapping[str, Any], stored: Iterable[Any]) -> None:
         """Handle the attributes after a call, and the rows that it has put into tables."""
 
+    def on_query(self, key: object) -> None:
+        """Handle a query that is about to run in the event loop. ``key`` stands for its code."""
+
+    def end_probe(self) -> None:
+        """Finish the check of the latest queries, because a call is about to run."""
+
     def spoil(self, reason: str) -> None:
         """Handle a change that no journal has seen."""
 

@@ -15,12 +15,8 @@ from clusterconsensus.codec.kinds import IMMUTABLE_CONTAINERS, MUTABLE_CONTAINER
 from clusterconsensus.machine.atomic.layouts import LAYOUTS
 from clusterconsensus.machine.atomic.plan import plan_of
 from clusterconsensus.machine.readings.copies import copy_with
-from clusterconsensus.machine.readings.references import (
-    Census,
-    references_of,
-    with_several_references,
-    without_atoms,
-)
+from clusterconsensus.machine.readings.parts import references_of, without_atoms
+from clusterconsensus.machine.readings.references import Census, with_several_references
 from clusterconsensus.machine.readings.watch import SpoiledError, Watch
 from clusterconsensus.util.memory import SLICE_OBJECTS, release, release_soon
 from clusterconsensus.util.tracking import acyclic
@@ -69,8 +65,7 @@ class EarlierState(Watch, StoppedState):
         StoppedState.__init__(self, dict(vars(machine)))
         gated = plan_of(type(machine)).gated
         Watch.__init__(self, machine)
-        self._machine = machine
-        self._is_surveyed = exposed is not None
+        self._is_surveyed = self._probes_queries = exposed is not None
         self._copies: dict[int, Any] = {}
         """By id, a copy of each object that a call may have changed, or of a large container."""
         self._taken: dict[int, Any] = {}
@@ -126,6 +121,7 @@ class EarlierState(Watch, StoppedState):
                 raise SpoiledError(
                     f"the state could not be read ({type(error).__name__})"
                 ) from None
+        self._probes_queries = False  # a later change cannot enter the result
         if self._has_had_calls:
             yield from self._find_exposed()
         self.check()
@@ -290,4 +286,5 @@ def read_beside_calls[T](
     with EarlierState(machine, exposed) as state:
         del exposed
         yield
+        state.check()
         return (yield from state.read(reader(state)))

@@ -4,45 +4,22 @@ The rule: an object is *exposed* if it has a weak reference, or more strong ones
 accounts for. That covers every global variable, cache and thread, without searching any.
 """
 
-import gc
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping, Set
-from itertools import accumulate, chain, compress, repeat
+from itertools import accumulate, chain, repeat
 from sys import getrefcount
 from typing import Any
 from weakref import getweakrefcount
 
-from clusterconsensus.codec.kinds import CONTAINERS, kind_of, mutable_part
-from clusterconsensus.machine.atomic.layouts import LAYOUTS, slots_of
+from clusterconsensus.codec.kinds import CONTAINERS, kind_of
+from clusterconsensus.machine.atomic.layouts import LAYOUTS
 from clusterconsensus.machine.indexes.catalog import SLOT, Catalog, TableIndexes
+from clusterconsensus.machine.readings.parts import can_change, references_of, without_atoms
 from clusterconsensus.machine.readings.watch import Watch
 from clusterconsensus.util.memory import release_soon
 
 STEP_OBJECTS = 4_000
-
-_HAS_GC = 1 << 14
-"""The bit in ``__flags__`` of the classes whose references the garbage collector can list."""
-
-
-def references_of(owners: list[Any]) -> list[Any]:
-    """Return an item for each reference that some objects hold."""
-    found = gc.get_referents(*owners)
-    for cls in set(map(type, owners)):
-        if not cls.__flags__ & _HAS_GC:  # such as a Struct with ``gc=False``
-            records = [each for each in owners if type(each) is cls]
-            for slot in slots_of(cls):
-                found += map(getattr, records, repeat(slot.__name__), repeat(None))
-    return found
-
-
-def without_atoms(values: list[Any]) -> list[Any]:
-    """Return the values that can change, or can refer to others."""
-    if LAYOUTS.atoms.issuperset(map(type, values)):
-        return []
-    types = list(map(type, values))
-    has_parts = {cls: bool(LAYOUTS[cls]) for cls in set(types)}
-    return list(compress(values, map(has_parts.get, types)))
 
 
 def _counts_of(objects: list[Any]) -> tuple[list[int], int]:
@@ -63,10 +40,6 @@ def _sizes_of(objects: list[Any]) -> Iterable[int]:
     return [len(each) if type(each) in CONTAINERS else 0 for each in objects]
 
 
-def _can_change(value: Any) -> bool:
-    return kind_of(type(value)).is_mutable or mutable_part(value) is not None
-
-
 def with_several_references(objects: list[Any], known: Mapping[int, int]) -> list[Any]:
     """Return the objects that can change, and have a weak reference or several strong ones.
 
@@ -77,7 +50,7 @@ def with_several_references(objects: list[Any], known: Mapping[int, int]) -> lis
         each
         for each, count in zip(objects, counts, strict=True)
         if count - known.get(id(each), 0) > base + 1 or getweakrefcount(each)
-        if _can_change(each)
+        if can_change(each)
     ]
 
 
@@ -166,7 +139,7 @@ class Census:
             elif key not in self._skipped:
                 unexplained = count + getweakrefcount(each) - base - weight
                 if unexplained > 0:
-                    if not _can_change(each):
+                    if not can_change(each):
                         continue
                     self._shared[key] = each
                     self._unexplained[key] = unexplained
@@ -187,7 +160,6 @@ class Survey(Watch):
 
     def __init__(self, machine: object) -> None:
         super().__init__(machine)
-        self._machine = machine
         self._known_values = dict(vars(machine))
         """The attributes after the last call."""
         self._suspects: dict[int, Any] = {}
