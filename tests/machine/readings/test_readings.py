@@ -175,19 +175,6 @@ def test_reference_that_a_query_takes_meanwhile_spoils_a_reading(bank, kind):
         finish(steps)
 
 
-def test_cache_that_replaces_its_row_spoils_a_reading_without_a_survey(bank):
-    latest = [bank.accounts[249]]
-
-    def change_and_replace(self):
-        latest[0].notes = [[2]]
-        latest[0] = self.accounts[100]
-
-    steps, _ = begin(bank)
-    bank.run(change_and_replace)
-    with pytest.raises(SpoiledError, match="from outside the state"):
-        finish(steps)
-
-
 def test_reference_to_a_whole_table_spoils_a_reading(bank):
     rows = bank.accounts
     steps, _ = begin(bank)

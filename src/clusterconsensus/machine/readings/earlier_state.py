@@ -16,7 +16,7 @@ from clusterconsensus.machine.atomic.layouts import LAYOUTS
 from clusterconsensus.machine.atomic.plan import plan_of
 from clusterconsensus.machine.readings.copies import copy_with
 from clusterconsensus.machine.readings.parts import references_of, without_atoms
-from clusterconsensus.machine.readings.references import Census, with_several_references
+from clusterconsensus.machine.readings.references import Census
 from clusterconsensus.machine.readings.watch import SpoiledError, Watch
 from clusterconsensus.util.memory import SLICE_OBJECTS, release, release_soon
 from clusterconsensus.util.tracking import acyclic
@@ -58,14 +58,15 @@ class EarlierState(Watch, StoppedState):
 
     Arguments:
         exposed: The objects that a call may change without getting them from ``self``, as a
-            ``Survey`` has found them. None if the moment leaves no time for one.
+            ``Survey`` has found them. None if the moment leaves no time for one. A change
+            may then escape, so the caller must confirm a result before it acts on that.
     """
 
     def __init__(self, machine: object, exposed: Collection[Any] | None = None) -> None:
         StoppedState.__init__(self, dict(vars(machine)))
         gated = plan_of(type(machine)).gated
         Watch.__init__(self, machine)
-        self._is_surveyed = self._probes_queries = exposed is not None
+        self._probes_queries = exposed is not None
         self._copies: dict[int, Any] = {}
         """By id, a copy of each object that a call may have changed, or of a large container."""
         self._taken: dict[int, Any] = {}
@@ -91,15 +92,12 @@ class EarlierState(Watch, StoppedState):
     def close(self) -> None:
         """Stop observing, and free the copies in steps."""
         super().close()
-        self._drop_copies_of_attributes()
+        for value in self.values.values():  # other references keep their items, so this is quick
+            self._copies.pop(id(value), None)
         held = [self.values, self._copies, self._taken, self._listed, self._stored_ids]
         self.values, self._copies, self._taken, self._listed = {}, {}, {}, []
         self._stored_ids = set()
         release_soon(held)
-
-    def _drop_copies_of_attributes(self) -> None:
-        for value in self.values.values():  # other references keep their items, so this is quick
-            self._copies.pop(id(value), None)
 
     def read[T](self, steps: Generator[None, None, T]) -> Generator[None, None, T]:
         """Run the steps of a reader, and then verify that no change has escaped.
@@ -150,25 +148,6 @@ class EarlierState(Watch, StoppedState):
             yield from census.excuse_indexes(self._machine)
             if any(id(each) not in self._taken for each in census.exposed):
                 self.spoil(f"the state {_EXPOSED}")
-        if not self._is_surveyed:
-            yield from self._find_kept(census.shared_classes)
-
-    def _find_kept(self, shared_classes: set[type]) -> Iterator[None]:
-        """Spoil the reading if an object that a call has used seems to be kept elsewhere.
-
-        That shows a cache whose earlier content, which may have changed, is gone by now.
-        """
-        super().close()
-        copies = [self.values, self._copies]
-        self._drop_copies_of_attributes()
-        self.values, self._copies = {}, {}
-        yield from _release_in_steps(copies)
-        while self._taken:
-            count = min(len(self._taken), SLICE_OBJECTS)
-            used = [self._taken.popitem()[1] for _ in range(count)]
-            if not shared_classes.issuperset(map(type, with_several_references(used, {}))):
-                self.spoil(f"the state {_EXPOSED}")
-            yield
 
     # -- Observer
 

@@ -40,7 +40,7 @@ def _sizes_of(objects: list[Any]) -> Iterable[int]:
     return [len(each) if type(each) in CONTAINERS else 0 for each in objects]
 
 
-def with_several_references(objects: list[Any], known: Mapping[int, int]) -> list[Any]:
+def _with_several_references(objects: list[Any], known: Mapping[int, int]) -> list[Any]:
     """Return the objects that can change, and have a weak reference or several strong ones.
 
     That of the list does not count, nor do as many as ``known`` has for an object's id.
@@ -75,8 +75,6 @@ class Census:
         """By id, the objects that have more than one reference."""
         self._unexplained: dict[int, int] = {}
         """By id, how many of those references were not found yet."""
-        self.shared_classes: set[type] = set()
-        """The classes of the objects that the state holds in several places."""
 
     @property
     def exposed(self) -> list[Any]:
@@ -135,7 +133,6 @@ class Census:
             key = id(each)
             if key in self._shared:
                 self._explain(key, weight + (key in first_met))
-                self.shared_classes.add(type(each))
             elif key not in self._skipped:
                 unexplained = count + getweakrefcount(each) - base - weight
                 if unexplained > 0:
@@ -220,7 +217,7 @@ class Survey(Watch):
         self._recent.clear()
         known = Counter(map(id, self._known_values.values()))
         known.update(id(each.rows) for each in _indexed_tables(self._machine))
-        self._suspects.update((id(each), each) for each in with_several_references(objects, known))
+        self._suspects.update((id(each), each) for each in _with_several_references(objects, known))
 
     # -- Observer
 
