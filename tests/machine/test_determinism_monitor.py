@@ -149,6 +149,7 @@ STARTED, FINISHED = threading.Event(), threading.Event()
 def test_long_loop_without_calls_is_observed_only_up_to_the_limit(monkeypatch):
     ticks = iter(range(10**6))
     monkeypatch.setattr(forbidden_calls, "thread_time", lambda: next(ticks) * 1e-5)
+    monkeypatch.setattr(forbidden_calls, "perf_counter", itertools.count().__next__)
     before, tracer = hooks(), sys.gettrace()
     sys.settrace(None)
     try:
@@ -158,6 +159,14 @@ def test_long_loop_without_calls_is_observed_only_up_to_the_limit(monkeypatch):
         sys.settrace(tracer)
     assert 400 < next(ticks) < 1000  # 10 ms
     assert hooks() == before
+
+
+def test_cpu_time_is_read_only_when_the_limit_may_be_reached(monkeypatch):
+    readings = itertools.count()
+    monkeypatch.setattr(forbidden_calls, "thread_time", lambda: next(readings) * 1e-5)
+    monkeypatch.setattr(forbidden_calls, "perf_counter", lambda: 0.0)
+    assert not Member(Worker()).call("loop", 100)
+    assert next(readings) == 3  # at the start, at the first event, and at the end
 
 
 def test_method_that_raises_is_reported_and_keeps_its_exception(unlimited):
@@ -260,6 +269,7 @@ def test_refused_hook_changes_neither_result_nor_collector(allowed, collects, mo
 def test_limit_that_is_reached_at_any_step_leaves_no_hook(readings, monkeypatch):
     clock = itertools.chain(itertools.repeat(0.0, readings), itertools.repeat(1.0))
     monkeypatch.setattr(forbidden_calls, "thread_time", clock.__next__)
+    monkeypatch.setattr(forbidden_calls, "perf_counter", itertools.count().__next__)
     before = hooks()
     try:
         assert Member(Worker()).call("stamp") > 0
