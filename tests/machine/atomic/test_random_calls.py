@@ -84,7 +84,7 @@ FAULTS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_planted_fault_is_found(fault, monkeypatch):
-    monkeypatch.setattr(layouts, "LAYOUTS", layouts.Layouts(layouts._inspect))
+    monkeypatch.setattr(plan, "LAYOUTS", layouts.Layouts(layouts._inspect))
     monkeypatch.setattr(journal, "MIN_BULK", 3)
     monkeypatch.setattr(table, "MIN_READ_AHEAD", 1)
     FAULTS[fault](monkeypatch)
