@@ -27,6 +27,8 @@ from tests.participant.helpers import STEADY, cluster, run
 ROWS = 300
 SETTINGS = replace(STEADY, snapshot_on_close=False, apply_slice_seconds=0.0001)
 
+IS_IDLE = Snapshotter._is_idle
+
 remembered = {}
 
 
@@ -73,6 +75,7 @@ class LaterBank(Machine, version=2, atomic_since=2):
 def calls_beside(monkeypatch):
     """A list that gets an item for each call that has run during a reading."""
     use_short_steps(monkeypatch)
+    monkeypatch.setattr(Snapshotter, "_is_idle", lambda _: False)
     remembered.clear()
     found, on_call_ended = [], EarlierState.on_call_ended
     monkeypatch.setattr(
@@ -133,6 +136,31 @@ def test_snapshot_during_calls_and_the_later_log_restore_the_state(
     run(main())
     assert bool(calls_beside) != is_held
     assert ("because accounts would need more than 100 objects" in caplog.text) == is_held
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("is_called", [False, True])
+def test_idle_member_begins_a_survey_only_when_a_call_arrives(
+    tmp_path, monkeypatch, caplog, is_called
+):
+    monkeypatch.setattr(Snapshotter, "_is_idle", IS_IDLE)
+    monkeypatch.setattr(pause_warning, "LONG_PAUSE_SECONDS", 0.0)
+    surveys, steps = [], Survey.steps
+    monkeypatch.setattr(Survey, "steps", lambda survey: surveys.append(0) or steps(survey))
+
+    async def main():
+        async with cluster(tmp_path, settings=SETTINGS) as members:
+            await members.form("a", state=Bank())
+            member = members["a"]
+            await member.call(Bank.fill)
+            snapshot = member._driver.snapshots.snapshotter.request()
+            assert (surveys, snapshot.done()) == ([], False)
+            if is_called:
+                await member.call(Bank.pay)
+            await snapshot
+
+    run(main())
+    assert (len(surveys), "held this member's calls" in caplog.text) == (is_called, False)
 
 
 def remember_account(bank):

@@ -6,6 +6,7 @@ import functools
 import weakref
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 import pytest
 
@@ -224,4 +225,19 @@ def test_change_without_a_journal_spoils_a_reading(bank):
     steps, _ = begin(bank)
     spoil_readings(bank, "the cluster was restored")
     with pytest.raises(SpoiledError, match="restored"):
+        finish(steps)
+
+
+def test_call_that_stores_a_compiled_value_succeeds_as_without_a_reading():
+    class Shelf(Machine):
+        items: Table[int, Any] = {}
+
+        def store(self) -> None:
+            self.items[1] = map(str, [1])
+
+    shelf = Shelf()
+    steps, _ = begin(shelf)
+    shelf.store()
+    assert 1 in shelf.items
+    with pytest.raises(SpoiledError, match="cannot be read"):
         finish(steps)

@@ -159,14 +159,13 @@ class EarlierState(Watch, StoppedState):
             except MemoryError:
                 self.spoil(f"there is not enough memory to copy {attribute}")
 
-    def on_call_ended(self, values: Mapping[str, Any], stored: Iterable[Any]) -> None:
+    def _end_call(self, values: Mapping[str, Any], stored: Iterable[Any]) -> None:
         """Note the attributes and rows that a call has stored, so that they are never copied."""
         self._has_had_calls = True
         self._stored_ids.update(map(id, without_atoms(list(stored))))
         self._replaced.update(
             name for name, value in self.values.items() if values.get(name) is not value
         )
-        self._renew_allowance()
 
     def _take(self, value: Any, attribute: str) -> None:
         if attribute in self._replaced or id(value) in self._stored_ids:

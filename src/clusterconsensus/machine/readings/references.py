@@ -230,7 +230,7 @@ class Survey(Watch):
     def on_table(self, rows: dict[Any, Any], attribute: str) -> None:
         """Do nothing: a call never gets the dict itself."""
 
-    def on_call_ended(self, values: Mapping[str, Any], stored: Iterable[Any]) -> None:
+    def _end_call(self, values: Mapping[str, Any], stored: Iterable[Any]) -> None:
         """Note all that a call has used or stored, with the parts that it has now."""
         taken, self._taken = self._taken, []
         taken += zip(stored, repeat("a table"))
@@ -241,7 +241,6 @@ class Survey(Watch):
         for value, attribute in taken:
             super().on_value(value, attribute)
         self._met.clear()
-        self._renew_allowance()
 
     def _take(self, value: Any, attribute: str) -> None:
         layer = without_atoms([value])

@@ -92,9 +92,17 @@ class Watch(ABC):
     def on_table(self, rows: dict[Any, Any], attribute: str) -> None:
         """See ``Observer``."""
 
-    @abstractmethod
     def on_call_ended(self, values: Mapping[str, Any], stored: Iterable[Any]) -> None:
-        """See ``Observer``. It must end with ``_renew_allowance``."""
+        """See ``Observer``. The call has taken effect, so a failure must not become its result."""
+        try:
+            self._end_call(values, stored)
+        except Exception as error:
+            self.spoil(f"a call has stored a value that cannot be read ({type(error).__name__})")
+        self._renew_allowance()
+
+    @abstractmethod
+    def _end_call(self, values: Mapping[str, Any], stored: Iterable[Any]) -> None:
+        """Handle the attributes after a call, and the rows that it has put into tables."""
 
     @abstractmethod
     def _take(self, value: Any, attribute: str) -> None:
