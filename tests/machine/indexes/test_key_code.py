@@ -70,3 +70,57 @@ def test_edit_of_a_key_or_of_what_it_uses_changes_the_checksum(old, new):
 )
 def test_layout_names_and_unused_code_keep_the_checksum(old, new):
     assert checksum(SOURCE.replace(old, new), "__main__") == checksum(SOURCE)
+
+
+HELPERS = """
+import dataclasses, ipaddress, operator, zoneinfo
+ZONE, NETWORK = zoneinfo.ZoneInfo("UTC"), ipaddress.ip_network("10.0.0.0/8")
+RANKS = {"high": 1, "low": 2}
+
+@dataclasses.dataclass
+class Lot:
+    cents: int = 33
+    LIMIT = 55
+
+    @property
+    def price(self):
+        return self.cents / 100
+
+    @staticmethod
+    def clean(text):
+        return text.lower()
+
+@dataclasses.dataclass(slots=True)
+class Settings:
+    step: int
+    host: str
+    DAYS = 66
+
+    def __call__(self, lot):
+        return lot.ends
+
+settings = Settings(77, "alpha")
+"""
+
+
+@pytest.mark.parametrize(
+    ("key", "old", "new", "is_edit"),
+    [
+        ('operator.attrgetter("part.price")', "100", "10", True),
+        ('operator.methodcaller("clean", "A")', "lower", "upper", True),
+        ("lambda lot: lot.clean(lot.name)", "lower", "upper", True),
+        ("lambda lot: lot.cents > lot.LIMIT", "55", "56", True),
+        ("lambda lot: lot.ends // Settings.DAYS", "66", "67", True),
+        ("lambda lot: lot.ends // settings.step", "77", "78", True),
+        ("lambda lot: lot.ends.astimezone(ZONE).date()", "UTC", "Asia/Tokyo", True),
+        ("lambda lot: lot.address in NETWORK", "/8", "/9", True),
+        ("settings", "ends", "begins", True),
+        ("lambda lot: lot.ends // settings.step", "alpha", "beta", False),
+        ("lambda lot: lot.cents", "33", "34", False),
+        # A dict that was built from a set has another order in each process.
+        ("lambda lot: RANKS[lot.rank]", '"high": 1, "low": 2', '"low": 2, "high": 1', False),
+    ],
+)
+def test_checksum_covers_only_the_members_and_constants_that_a_key_uses(key, old, new, is_edit):
+    source = f"{HELPERS}key = {key}"
+    assert (checksum(source.replace(old, new)) != checksum(source)) == is_edit

@@ -67,6 +67,12 @@ def test_tuple_gives_several_parts_of_a_key_or_a_bound():
     assert list(pairs.by_value(at_most="a", reverse=True)) == [1, 2]
 
 
+def test_tuple_is_one_part_although_all_rows_have_none_there():
+    assert not filled((None, date.min)).by_value(Room("harbour", 12))
+    assert not filled(("a", None)).by_value("a", at_least=(2030, 1))
+    assert list(filled((None, 1), (None, 2)).by_value((None, 2))) == [1]
+
+
 def test_range_leaves_out_none_and_nan():
     pairs = filled(("a", float("nan")), ("a", 1), ("a", None), None)
     assert list(pairs.by_value("a")) == [2, 1, 0]
@@ -88,6 +94,7 @@ def test_starts_with_finds_text_and_bytes():
     [
         ((1,), {}, r"key\[0\] is text, not a number"),
         (("nobody",), {"at_most": date.min}, r"key\[1\] is a number, not a date"),
+        (((),), {}, r"key\[0\] is text, not a tuple"),
         (("a", 1, 2), {}, "a key has 2 part"),
         (("a", 1), {"below": 2}, "a key has 2 part"),
         (("a",), {"below": float("nan")}, "cannot be a bound"),
@@ -350,6 +357,18 @@ def test_row_that_was_changed_behind_the_index_makes_it_start_over():
     house = guarded(House())
     object.__setattr__(house.lots[1], "ends", 0)
     assert house.move() == list(house.ending()) == [2, 1]
+
+
+def test_broken_key_names_the_same_row_whatever_the_order_of_a_set():
+    class Teams(Machine):
+        users: Table[str, User] = dict.fromkeys(map(str, range(100)), User("x", "a"))
+        by_email = Index(users, lambda user: user.email.lower())
+
+        def forget(self) -> None:
+            self.users["5"].email = None
+
+    with pytest.raises(TypeError, match=r"failed for users\['0'\]"):
+        Teams().forget()
 
 
 def adding(key):

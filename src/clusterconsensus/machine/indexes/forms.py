@@ -95,12 +95,13 @@ class Forms:
             TypeError: no key could be compared with them.
         """
         misfit = self._misfits(tuple(map(form_of, values)), first, is_bound)
-        if len(values) == 1 and isinstance(whole := values[0], tuple):
+        if len(values) == 1 and isinstance(whole := values[0], tuple) and whole:
             is_part = TUPLE_FORM in self._names.get((first,), ())
             if misfit or not is_part:
                 other = self._misfits(tuple(map(form_of, whole)), first, is_bound)
-                misfit = misfit if other and is_part else other
-                values = whole
+                if not other:
+                    return whole
+                misfit = other if misfit and not is_part else misfit
         if misfit:
             raise TypeError(misfit)
         return values

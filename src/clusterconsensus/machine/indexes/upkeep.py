@@ -258,9 +258,12 @@ class Changes:
         elif self._before:
             for number, entries in enumerate(self._indexes.by_name.values()):
                 if self._may_refuse(entries, number, version):
+                    filings = [*self._filed.values()]
+                    if entries.omitted:  # of several broken rows, all members must name the same
+                        filings.sort(key=lambda filing: repr(filing[0]), reverse=True)
                     moved = {
                         new[number]: key
-                        for key, new in self._filed.values()
+                        for key, new in filings
                         if new[number] != self._before[key][1][number]
                     }
                     self._enforce(entries, number, moved, self._row_of)
