@@ -5,13 +5,19 @@
 import asyncio
 from dataclasses import dataclass
 
+import msgspec
 import pytest
 
 from clusterconsensus import Index, Machine, Refusal, Table, query, timer
 from clusterconsensus.errors import ReplayError
+from clusterconsensus.machine.atomic.declaration import Declaration
+from clusterconsensus.machine.atomic.plan import plan_of
 from clusterconsensus.machine.indexes import declarations
 from clusterconsensus.machine.indexes.catalog import guard_indexes, untracked_changes
+from clusterconsensus.machine.methods.guard import Guard
+from clusterconsensus.machine.methods.signatures import atomic_items
 from clusterconsensus.monitoring.class_health import stuck_work
+from clusterconsensus.state import Context
 from tests.machine.deploys import LOG_ONLY, deploy
 from tests.participant.helpers import STEADY, cluster, run
 from tests.support.patience import until
@@ -167,3 +173,38 @@ def test_unique_index_refuses_once_all_members_have_it_and_a_wrong_one_cannot_st
             assert finding.startswith("the index by_email is unique, but 2 row(s) repeat a key")
 
     run(main())
+
+
+def apply_logged(kind, received_by, version, level):
+    """Apply a call with the encoded declaration of the class that has received it."""
+    signatures = msgspec.msgpack.encode(dict.fromkeys(atomic_items(Declaration(1)), received_by))
+    context = Context(1, 0, 0.0, 0, level=level, version=version)
+    machine = kind()
+    Guard(machine, bool).apply(["add", [1, "Ada"], {}], context, signatures, verify=True)
+    return machine.emails
+
+
+def declaration_of(kind):
+    return msgspec.msgpack.encode(plan_of(kind).declaration)
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("atomic_since", [1, 2])
+def test_index_cannot_be_added_to_a_version_that_the_last_release_has_logged(atomic_since):
+    released = msgspec.msgpack.encode([atomic_since, {"emails": True}])  # it has no version
+
+    def added(since):
+        base = users(3, by_email=UNIQUE | {"since_version": since})
+        return type("Users", (base,), {"__module__": __name__}, atomic_since=atomic_since)
+
+    with pytest.raises(ReplayError, match="since_version=3"):
+        apply_logged(added(2), released, version=2, level=10)
+    assert apply_logged(added(3), released, version=2, level=10) == {1: "Ada"}
+    # The last member to be upgraded may have received a call that is logged after the upgrade.
+    assert apply_logged(added(3), released, version=3, level=11) == {1: "Ada"}
+
+
+def test_deleted_index_accepts_a_late_call_that_its_last_class_has_received():
+    deleted = type("Users", (users(2),), {"__module__": __name__}, oldest_version=2)
+    old = declaration_of(users(by_email=UNIQUE))
+    assert apply_logged(deleted, old, version=2, level=11) == {1: "Ada"}
