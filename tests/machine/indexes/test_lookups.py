@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 import pytest
 
 from clusterconsensus import Index, Machine, Refusal, Table, outbox, query
+from clusterconsensus.machine.atomic import advice
+from clusterconsensus.machine.atomic.plan import plan_of
 from clusterconsensus.machine.indexes.catalog import catalog_of, guard_indexes, index_problems
 from clusterconsensus.simulation import check_state
 from clusterconsensus.testing import with_context
@@ -360,7 +362,7 @@ def test_row_that_was_changed_behind_the_index_makes_it_start_over():
 
 
 def test_broken_key_names_the_same_row_whatever_the_order_of_a_set():
-    class Teams(Machine):
+    class Shared(Machine):
         users: Table[str, User] = dict.fromkeys(map(str, range(100)), User("x", "a"))
         by_email = Index(users, lambda user: user.email.lower())
 
@@ -368,7 +370,40 @@ def test_broken_key_names_the_same_row_whatever_the_order_of_a_set():
             self.users["5"].email = None
 
     with pytest.raises(TypeError, match=r"failed for users\['0'\]"):
-        Teams().forget()
+        Shared().forget()
+
+
+class Teams(Machine):
+    users: Table[int, User] = {}
+    by_team = Index(users, lambda user: user.team)
+
+    def load(self, size: int, lookups: int) -> None:
+        self.users = dict.fromkeys(range(size), User("x", None))
+        for _ in range(lookups):
+            self.by_team("x")
+
+    def rename(self) -> None:
+        self.users[0].team = "y"
+
+    def narrow(self) -> None:
+        self.users = {1: User("x", None)}
+        self.users = self.by_team("x")
+
+
+def test_lookup_cannot_replace_a_table_that_was_assigned():
+    with pytest.raises(TypeError, match=r"assign dict\(result\)"):
+        Teams().narrow()
+
+
+def test_call_that_indexes_the_whole_table_again_is_reported_as_slow(monkeypatch):
+    monkeypatch.setattr(advice, "SLOW_COST", 10_000)
+    plan_of(Teams).slow_in_tests.clear()
+    teams = Teams()
+    teams.load(100, lookups=0)
+    with pytest.warns(UserWarning, match="rename is slow.*the id of a shared record"):
+        teams.rename()
+    with pytest.warns(UserWarning, match=r"load is slow.*call clear\(\)"):
+        teams.load(100, lookups=10)
 
 
 def adding(key):

@@ -25,10 +25,16 @@ def _remedy(machine: Any, name: str) -> str:
     plan = plan_of(type(machine))
     kind = type(vars(machine).get(name))
     if name in plan.tables and kind in VIEWED:
-        return (
+        remedy = (
             "Search the table in a query or through an index, keep large containers out of its "
             "items, or make its records frozen"
         )
+        if name in plan.indexes:
+            remedy += (
+                ". For its indexes, call clear() instead of assigning it before lookups, and let "
+                "rows hold the id of a shared record that changes"
+            )
+        return remedy
     if name in plan.tables:
         return f"A {kind.__name__} is saved whole, even as a Table: assign it a plain dict"
     if name in plan.declaration.is_table and kind in VIEWED:

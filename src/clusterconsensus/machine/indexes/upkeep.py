@@ -12,13 +12,14 @@ from operator import ne
 from typing import Any
 
 from clusterconsensus.errors import Refusal
-from clusterconsensus.machine.atomic.journal import Journal
+from clusterconsensus.machine.atomic.journal import OBJECT_COST, Journal
 from clusterconsensus.machine.atomic.table import Pending, Table
 from clusterconsensus.machine.indexes import blocks
 from clusterconsensus.machine.indexes.catalog import Catalog, TableIndexes, catalog_of
 from clusterconsensus.machine.indexes.definition import BROKEN, NO_ENTRIES, NO_ROW
 from clusterconsensus.machine.indexes.entries import Entries
 from clusterconsensus.machine.indexes.holders import mutable_parts
+from clusterconsensus.machine.indexes.rows import Rows
 
 RECHECK_COST = 20
 """The work of computing one key again, in the unit of the journal."""
@@ -68,6 +69,7 @@ class Upkeep:
         if found is None:
             found = TableIndexes(self._catalog.plan, table, dict(value.items()))
             found.is_stale = True
+            _add_cost(self._journal, table, found.size * len(found.by_name) * RECHECK_COST)
         return found
 
     def check(self, scope: Mapping[str, Any], version: int) -> None:
@@ -170,6 +172,7 @@ class Changes:
             for number, part in list(self._shared.items()):
                 if changed := holders.holders_if_changed(part):
                     keys += changed
+                    _add_cost(self._journal, self._table, len(changed) * OBJECT_COST)
                     del self._shared[number]
         for key in keys:
             self._watched[key] = self._row_of(key)
@@ -229,9 +232,7 @@ class Changes:
         """Return the watched rows whose keys have changed since the last lookup, as a shortcut."""
         watched = {key: row for key, row in self._watched.items() if row is not NO_ROW}
         functions = [key for each in self._indexes.by_name.values() if (key := each.definition.key)]
-        costs = self._journal.costs
-        work = len(watched) * len(functions) * RECHECK_COST
-        costs[self._table] = costs.get(self._table, 0) + work
+        _add_cost(self._journal, self._table, len(watched) * len(functions) * RECHECK_COST)
         known, self._known = self._known, []
         try:
             now = list(
@@ -270,6 +271,8 @@ class Changes:
 
     def _check_replacement(self, value: Any, version: int) -> None:
         """Index the whole table again, and compare the result with the indexes before the call."""
+        if type(value) is Rows:
+            raise TypeError(f"the Table {self._table} cannot be a lookup: assign dict(result)")
         old = self._indexes
         if value is None or value is old.rows:
             pending = self._pending or Pending({})
@@ -338,6 +341,11 @@ class Changes:
         del self._journal  # its steps refer to this object
         if self._written:
             self._indexes.written = []
+
+
+def _add_cost(journal: Journal, table: str, work: int) -> None:
+    """Count work that grows with the table, so that the method is reported as slow."""
+    journal.costs[table] = journal.costs.get(table, 0) + work
 
 
 class _Probe:
