@@ -72,9 +72,9 @@ class _Description:
         elif type(value) is partial:
             yield self.of((value.func, value.args, value.keywords))
         elif type(value) in (attrgetter, itemgetter, methodcaller):
-            _, arguments = reduced = value.__reduce__()
+            reduced = value.__reduce__()
             yield self.of(reduced)
-            for name in ".".join(map(str, arguments)).split("."):
+            for name in ".".join(map(str, reduced[1])).split("."):
                 yield from self._record_members(name)
         elif type(value) in (ZoneInfo, timezone) or is_text_type(type(value)):
             yield str(value)
