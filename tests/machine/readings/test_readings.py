@@ -4,6 +4,7 @@
 
 import functools
 import weakref
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -18,6 +19,7 @@ from clusterconsensus.machine.readings.earlier_state import (
     StoppedState,
     read_beside_calls,
 )
+from clusterconsensus.machine.readings.query_probe import QueryProbe
 from clusterconsensus.machine.readings.references import Survey
 from clusterconsensus.machine.readings.watch import SpoiledError
 from tests.machine.readings.random_readings import (
@@ -241,3 +243,18 @@ def test_call_that_stores_a_compiled_value_succeeds_as_without_a_reading():
     assert 1 in shelf.items
     with pytest.raises(SpoiledError, match="cannot be read"):
         finish(steps)
+
+
+def test_probes_of_a_query_become_rarer_until_one_finds_a_kept_part(bank, monkeypatch):
+    probes, runs = [], Counter()
+    monkeypatch.setattr(watch, "QueryProbe", lambda *each: probes.append(0) or QueryProbe(*each))
+    with Survey(bank) as survey:
+        for _ in range(15):
+            survey.on_query(1, runs)
+            survey.check()
+        assert len(probes) == 2
+        survey.on_query(1, runs)
+        probes.append(bank.accounts[0].notes[0])
+        with pytest.raises(SpoiledError, match="a query has kept"):
+            survey.check()
+    assert not runs

@@ -1,5 +1,6 @@
 """Shows the objects that calls get hold of to the snapshots and digests that are in progress."""
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
@@ -16,8 +17,8 @@ class Observer(Protocol):
     def on_call_ended(self, values: Mapping[str, Any], stored: Iterable[Any]) -> None:
         """Handle the attributes after a call, and the rows that it has put into tables."""
 
-    def on_query(self, key: object) -> None:
-        """Handle a query that is about to run in the event loop. ``key`` stands for its code."""
+    def on_query(self, key_id: int, runs: Counter[int]) -> None:
+        """Handle a query that is about to run in the event loop. ``runs`` counts it by its key."""
 
     def end_probe(self) -> None:
         """Finish the check of the latest queries, because a call is about to run."""

@@ -13,8 +13,8 @@ CALL_OBJECTS = 10_000
 """An observer handles this many objects for one call, in about 30 ms. More would block the loop."""
 ITEMS_PER_OBJECT = 25
 """This many items of a container count as one more object."""
-PROBED_RUNS = frozenset(4**power for power in range(8))
-"""The runs of each query that an observer probes."""
+PROBED_RUNS = frozenset(4**power for power in range(20))
+"""Which of a query's runs during snapshots are probed. They become ever rarer."""
 
 
 class SpoiledError(Exception):
@@ -31,8 +31,6 @@ class Watch(ABC):
         self._problem = ""
         """Why a change may have escaped."""
         self._probes_queries = True
-        self._query_runs: Counter[int] = Counter()
-        """By the id of its code, how often a query has run."""
         self._probe: QueryProbe | None = None
         observers_by_machine_id[id(machine)] = (*observers_by_machine_id.get(id(machine), ()), self)
 
@@ -59,13 +57,14 @@ class Watch(ABC):
         if self._problem:
             raise SpoiledError(self._problem)
 
-    def on_query(self, key: object) -> None:
+    def on_query(self, key_id: int, runs: Counter[int]) -> None:
         """Begin a probe if one is due. It ends later, when the query's result has been copied."""
-        self._query_runs[id(key)] += 1
-        is_due = self._probes_queries and self._query_runs[id(key)] in PROBED_RUNS
-        if is_due and not (self._probe or self._problem):
+        if self._problem or not self._probes_queries:
+            return
+        runs[key_id] += 1
+        if runs[key_id] in PROBED_RUNS and not self._probe:
             try:
-                self._probe = QueryProbe(self._machine)
+                self._probe = QueryProbe(self._machine, runs)
             except Exception as error:
                 self.spoil(f"the state could not be searched ({type(error).__name__})")
 
