@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -74,6 +75,7 @@ class Stand:
             store=self.store,
             logger=logging.getLogger("clusterconsensus.runtime"),
             applier=self.applier,
+            replica=Mock(**{"local.log.last.seq": 0}),
             snapshot_worker=worker or self.hand,
             environment=SimpleNamespace(
                 pause=self.pauses.append, cpu_seconds=lambda: next(self.cpu), internals=Probes()
@@ -277,13 +279,17 @@ def test_first_snapshot_of_a_machine_is_estimated_at_its_own_rate(tmp_path, is_i
     run(main())
 
 
+class OptedOut(Bank, atomic_since=None):
+    pass
+
+
 @pytest.mark.parametrize(
     ("settings", "remedy"),
     [({}, "Settings(snapshot_in_fork=True)"), ({"snapshot_in_fork": True}, "has not prevented")],
 )
 def test_long_pause_is_reported_at_most_daily(tmp_path, caplog, settings, remedy):
     async def main():
-        stand = Stand(tmp_path, Bank(), **settings)
+        stand = Stand(tmp_path, OptedOut(), **settings)
         pauses = [(0, 0.4, 0), (0, 0.6, 1), (23, 0.6, 1), (1, 0.6, 2), (1, 0.6, 2)]
         for seq, (hours, seconds, warnings) in enumerate(pauses, 1):
             stand.member.feed(noop(seq))
