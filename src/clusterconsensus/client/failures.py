@@ -38,6 +38,16 @@ def is_timeout(failure: Exception) -> bool:
     return not isinstance(failure, ConsensusError) and str(failure).startswith(TIMED_OUT)
 
 
+def refuses_format(failure: Exception) -> bool:
+    """Return whether a body with attachments may have been refused because it is not JSON.
+
+    A filtering proxy does that, and so does a removed member of an older release.
+    """
+    if isinstance(failure, ForeignRefusalError):
+        return not failure.is_temporary
+    return type(failure) is ConsensusError and str(failure).startswith("invalid request body")
+
+
 def rules_out(failure: Exception | None, *, has_seen_member: bool) -> bool:
     """Return whether a failure shows that its address does not lead to a member."""
     if not isinstance(failure, NotMemberError):

@@ -10,8 +10,9 @@ from clusterconsensus.client import failover
 from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
 from clusterconsensus.store import Put
 from clusterconsensus.transport import attachments
-from clusterconsensus.transport.client_protocol import respond
+from clusterconsensus.transport.client_protocol import Reply, respond
 from clusterconsensus.transport.responder import BadRequestError, Caller
+from tests.store.client import rig as rig_module
 from tests.store.client.rig import simulate
 
 VALUE = random.Random(1).randbytes(100_000)
@@ -51,6 +52,24 @@ def test_submit_to_an_older_cluster_is_json_and_may_be_retried_with_attachments(
         client.fault = recording
         await client.retry(raised.value)
         assert VALUE in bodies[-1]
+        entry = await store.entry("a")
+        assert (entry.value, entry.version) == (VALUE, 1)
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("obstacle", ["ignores the type", "refuses the type"])
+def test_refused_attachments_are_sent_again_as_json(obstacle, monkeypatch):
+    async def respond_to_json(responder, endpoint, headers, body, caller):
+        if headers.pop("content-type", None) and obstacle == "refuses the type":
+            return Reply(415, {}, b"<h1>Unsupported Media Type</h1>")
+        return await respond(responder, endpoint, headers, body, caller)
+
+    async def main(rig):
+        client, store, bodies = await recording_client(rig)
+        monkeypatch.setattr(rig_module, "respond", respond_to_json)
+        await client.put("a", VALUE)
+        assert [VALUE in body for body in bodies] == [True, False]
         entry = await store.entry("a")
         assert (entry.value, entry.version) == (VALUE, 1)
 
