@@ -192,6 +192,61 @@ def test_mapping_for_a_collection_of_its_keys_sends_no_values(kind):
         assert msgspec.msgpack.decode(data) == [{"name": "ada"}]
 
 
+def test_undeclared_attribute_of_an_attrs_instance_is_not_sent():
+    kind, _ = family(attrs.define(slots=False))
+    user = kind("ada")
+    site = returning(list[kind], [kind("bob"), user])
+    assert all(b"ada" in data for data in sent_by(site))
+    user.password_hash = SECRET
+    for data in sent_by(site):
+        assert msgspec.msgpack.decode(data) == [{"name": "bob"}, {"name": "ada"}]
+    assert user.password_hash == SECRET
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (str, STORED),
+        (str, vars(STORED)),
+        (dict[str, str], {"ada": STORED}),
+        (None, FAMILIES["model"][1]),
+        (User, [STORED]),
+        (list[User], STORED),
+        (list[User], {"ada": STORED}),
+        (list[str], ["bob", STORED]),
+        (list[str], [vars(STORED)]),
+        (dict[str, list[int]], {"ada": [STORED]}),
+        (Page[list[User]], Page(STORED)),
+        (tuple[int, User], (1, STORED, SECRET)),
+    ],
+)
+def test_query_refuses_a_result_of_another_shape(annotation, value):
+    site = returning(annotation, value)
+    with pytest.raises(TypeError, match="does not match its annotation") as raised:
+        bind_query(site, ["get", [], {}])(site)
+    assert SECRET not in str(raised.value)
+
+
+class Pair(msgspec.Struct, array_like=True):
+    left: int
+    right: int
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (list[list[int]], [(1, 2), {3}, deque([4])]),
+        (tuple[int, int], Pair(1, 2)),
+        (list[str], [pydantic.RootModel[str]("a")]),
+        (dict[str, str], User("ada")),
+        (dict[str, int | list[int] | None], {"a": None, "b": [1]}),
+    ],
+)
+def test_query_sends_a_result_that_converts_to_its_annotation(annotation, value):
+    site = returning(annotation, value)
+    assert encode_canonical(bind_query(site, ["get", [], {}])(site)) == encode_canonical(value)
+
+
 def test_call_of_level_10_keeps_its_result():
     result = returning(User, STORED).apply(["get", [], {}], msgspec.structs.replace(NOW, level=10))
     assert result == STORED

@@ -4,17 +4,22 @@ A subclass, or a dict in place of a record, may have further fields that the cal
 An untyped part of the annotation lets every field through. A view or a generator in place of an
 abstract collection becomes a plain container, so that it can be encoded.
 
+A *strict* place also refuses a record or container where the annotation has another shape, because
+no annotation would limit its fields. It skips the fields whose annotation names no record.
+
 Most results need no change. So a result is first examined by *columns*: lists of all values at one
 place of the annotation. That is many times as fast as encoding it.
 """
 
+from annotationlib import type_repr
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 from itertools import chain, islice, repeat
 from typing import Any, Protocol
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET, Struct, ValidationError, msgpack
 
 from clusterconsensus.codec.annotations import (
     alternatives,
@@ -24,12 +29,14 @@ from clusterconsensus.codec.annotations import (
     has_fields,
 )
 from clusterconsensus.codec.kinds import ABSTRACT, LEAVES, Shape, kind_of
+from clusterconsensus.codec.models import convert, encode
 from clusterconsensus.codec.part_types import UNDECLARED, Form, forms_of
 from clusterconsensus.codec.records import (
     column_of,
     field_names,
     force_setattr,
     has_hook,
+    is_attrs,
     is_model,
     is_record,
     origin_of,
@@ -46,12 +53,16 @@ class Place:
     Arguments:
         options: The ``alternatives`` of the annotation.
         is_in_model: Whether pydantic encodes the values, and so decides on a dict's keys.
+        is_strict: Whether a value of another shape raises ``TypeError``.
         known: The places of the whole annotation, which a recursive record reaches again.
     """
 
-    def __init__(self, options: list[Any], *, is_in_model: bool, known: list[Place]) -> None:
+    def __init__(
+        self, options: list[Any], *, is_in_model: bool, is_strict: bool, known: list[Place]
+    ) -> None:
         self._options = options
         self._is_in_model = is_in_model
+        self._is_strict = is_strict and not is_in_model
         self._known = known
         self._rules: dict[type, _Rule | None] = {}
         self._unchanged = set(LEAVES)
@@ -65,9 +76,13 @@ class Place:
         """Return whether each record in a result has exactly its annotated class and fields."""
         if type(result) in self._unchanged:
             return True
-        rule = self._rules.get(list) if type(result) is list else None
+        # Shortcuts for the usual lists and dicts.
+        rule = self._rules.get(type(result)) if type(result) in (list, dict) else None
         if type(rule) is _Items and rule.items and rule.items._unchanged >= set(map(type, result)):
-            return True  # a shortcut for the usual list of records
+            return True
+        inner = rule.values if type(rule) is _Mapping and not rule.keys else None
+        if inner and inner._unchanged >= set(map(type, result.values())):
+            return True
         return not self._differs(result)
 
     def narrowed(self, value: Any) -> Any:
@@ -113,7 +128,7 @@ class Place:
         if kind_of(cls).shape is Shape.RECORD and (record := _record_for(cls, self._options)):
             types = {name: [each] for name, each in field_types(record).items()}
             fields = self._places(types, is_model=is_model(record))
-            is_needed = fields or class_of(record) is not cls
+            is_needed = fields or class_of(record) is not cls or _encodes_any_attribute(cls)
             return _Record(class_of(record), fields) if is_needed else None
         shape = kind_of(cls).shape
         forms = [form for each in self._options for form in forms_of(each)]
@@ -123,17 +138,23 @@ class Place:
         mappings = [form for form in forms if form.encoded_as is Shape.MAPPING]
         if shape is Shape.MAPPING and not mappings and any(form.cls in ABSTRACT for form in forms):
             return _Keys(self._inner([form.others for form in forms if form.cls in ABSTRACT]))
+        mismatch = _Mismatch(self._options) if self._is_strict else None
         if shape in (Shape.SEQUENCE, Shape.SET):
             sequences = [form for form in forms if form.encoded_as is Shape.SEQUENCE]
             if items := [form.others for form in sequences if form.others is not UNDECLARED]:
-                place = self._inner(items)
+                place = self._inner(items, with_scalars=self._is_strict)
                 return _Items(place) if place or is_lazy else None
-            return _Positions(self._places(_field_types(sequences))) if sequences else None
-        if shape not in (Shape.MAPPING, Shape.RECORD) or not mappings:
+            positions = _field_types(sequences)
+            max_length = len(positions) if self._is_strict else None
+            return _Positions(self._places(positions), max_length) if sequences else mismatch
+        if shape not in (Shape.MAPPING, Shape.RECORD):
             return None
+        if not mappings:
+            return mismatch
         if plain := [form for form in mappings if not has_fields(form.cls)]:
             keys = self._inner([form.keys for form in plain])
-            values = self._inner([form.others for form in plain])
+            with_scalars = self._is_strict and shape is Shape.MAPPING
+            values = self._inner([form.others for form in plain], with_scalars=with_scalars)
             if shape is Shape.RECORD:
                 return _Keyed(None, dict.fromkeys(_keys_of(cls), values)) if values else None
             return _Mapping(keys, values) if keys or values or is_lazy else None
@@ -147,30 +168,38 @@ class Place:
         inner = ((key, self._inner(each, is_model=is_model)) for key, each in types.items())
         return {key: place for key, place in inner if place}
 
-    def _inner(self, annotations: list[Any], *, is_model: bool = False) -> Place | None:
-        options = _options_to_narrow(annotations)
+    def _inner(
+        self, annotations: list[Any], *, is_model: bool = False, with_scalars: bool = False
+    ) -> Place | None:
+        options = _options_to_narrow(annotations, with_scalars=with_scalars)
         is_in_model = self._is_in_model or is_model
         for place in self._known:
             if place._options == options and place._is_in_model == is_in_model:
                 return place
         if not options:
             return None
-        place = Place(options, is_in_model=is_in_model, known=self._known)
+        place = Place(
+            options, is_in_model=is_in_model, is_strict=self._is_strict, known=self._known
+        )
         self._known.append(place)
         return place
 
 
-def place_of(annotation: Any) -> Place | None:
+def place_of(annotation: Any, *, is_strict: bool = False) -> Place | None:
     """Return the outermost place of a result's annotation, or None if no value needs a change."""
-    options = _options_to_narrow([annotation])
-    return Place(options, is_in_model=False, known=[]) if options else None
+    options = _options_to_narrow([annotation], with_scalars=is_strict)
+    return Place(options, is_in_model=False, is_strict=is_strict, known=[]) if options else None
 
 
-def _options_to_narrow(annotations: list[Any]) -> list[Any]:
-    """Return the alternatives of some annotations, or none if their values need no change."""
+def _options_to_narrow(annotations: list[Any], *, with_scalars: bool) -> list[Any]:
+    """Return the alternatives of some annotations, or none if their values need no change.
+
+    Arguments:
+        with_scalars: Whether annotations that name no record count too.
+    """
     options = [each for annotation in annotations for each in alternatives(annotation)]
     inner = map(class_of, annotations_in(*options, with_bounds=True, with_fields=False))
-    is_needed = any(
+    is_needed = with_scalars or any(
         has_fields(each) or (isinstance(each, type) and each in ABSTRACT) for each in inner
     )
     is_open = any(form.is_open for each in options for form in forms_of(each))
@@ -188,6 +217,11 @@ def _record_for(cls: type, options: list[Any]) -> Any:
     if len(records) == 1 and field_types(records[0]).keys() <= set(_names_of(cls)):
         return records[0]
     return None
+
+
+def _encodes_any_attribute(cls: type) -> bool:
+    """Return whether msgspec encodes a record's whole ``__dict__``, whatever its fields are."""
+    return is_attrs(cls) and bool(cls.__dictoffset__)
 
 
 def _names_of(cls: Any) -> Iterable[str]:
@@ -247,14 +281,19 @@ class _Record(_Rule):
     fields: dict[str, Place]
 
     def changes(self, values: list[Any]) -> bool:
-        return type(values[0]) is not self.annotated
+        if type(values[0]) is not self.annotated:
+            return True
+        if not _encodes_any_attribute(self.annotated):
+            return False
+        stored = chain.from_iterable(map(vars, values))
+        return not set(_names_of(self.annotated)).issuperset(stored)
 
     def columns(self, values: list[Any]) -> _Columns:
         return ((place, column_of(name, values)) for name, place in self.fields.items())
 
     def narrowed(self, value: Any) -> Any:
         cls = self.annotated
-        is_exact = type(value) is cls
+        is_exact = not self.changes([value])
         fields = {
             name: _narrowed(self.fields.get(name), part)
             for name in (self.fields if is_exact else _names_of(cls))
@@ -339,10 +378,48 @@ class _Positions(_Rule):
     """A sequence whose items have different annotations."""
 
     places: dict[int, Place]
+    max_length: int | None
+
+    def changes(self, values: list[Any]) -> bool:
+        return super().changes(values) or self._is_too_long(values)
+
+    def _is_too_long(self, values: list[Any]) -> bool:
+        return self.max_length is not None and max(map(len, values)) > self.max_length
 
     def columns(self, values: list[Any]) -> _Columns:
         for index, place in self.places.items():
             yield place, [part for each in values for part in islice(each, index, index + 1)]
 
     def narrowed(self, value: Any) -> Any:
-        return _like(value, [_narrowed(self.places.get(at), each) for at, each in enumerate(value)])
+        parts = [_narrowed(self.places.get(at), each) for at, each in enumerate(value)]
+        if self._is_too_long([parts]):
+            raise _mismatch_error(f"{len(parts)} items in place of {self.max_length}")
+        return _like(value, parts)
+
+
+@dataclass
+class _Mismatch(_Rule):
+    """A record or container whose shape none of the annotation's ``options`` has."""
+
+    options: list[Any]
+
+    def changes(self, values: list[Any]) -> bool:
+        return True
+
+    def columns(self, values: list[Any]) -> _Columns:
+        yield from ()
+
+    def narrowed(self, value: Any) -> Any:
+        plain = msgpack.decode(encode(value))
+        for option in self.options:
+            with suppress(ValidationError):  # a root model, for example, has the shape of its root
+                convert(plain, option)
+                return value
+        expected = " | ".join(map(type_repr, self.options))
+        raise _mismatch_error(f"{type(value).__name__} in place of {expected}")
+
+
+def _mismatch_error(found: str) -> TypeError:
+    return TypeError(
+        f"the result does not match its annotation, with {found}: correct one of the two"
+    )
