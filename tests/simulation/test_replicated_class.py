@@ -11,6 +11,7 @@ from clusterconsensus import Machine, OutboxHandler, Refusal, Settings, Table, o
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine.readings.earlier_state import EarlierState
 from clusterconsensus.runtime.versions.repair import digester
+from clusterconsensus.runtime.versions.repair.comparison import StateComparison
 from clusterconsensus.simulation import Cluster, OwnWorkload, World, draw, machine, run
 from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
@@ -125,9 +126,11 @@ class Tills(Machine):
 
 def busy_tills(seed):
     plan = draw(seed, faults=())
-    settings = msgspec.structs.replace(plan.settings, snapshot_entries=10)
+    settings = msgspec.structs.replace(  # the states are compared every five election timeouts
+        plan.settings, snapshot_entries=10, heartbeat_seconds=0.04, election_timeout_seconds=0.2
+    )
     plan = msgspec.structs.replace(
-        plan, members=3, seconds=2.0, clients=2, pause_seconds=0.05, settings=settings
+        plan, members=3, seconds=4.0, clients=2, pause_seconds=0.05, settings=settings
     )
     return run(plan, workload=OwnWorkload(Tills, lambda rng: ["sell", [rng.randrange(3)], {}]))
 
@@ -162,12 +165,14 @@ def digests_at_once(reader):
 
 
 @pytest.mark.slow
-def test_digest_that_includes_later_calls_is_a_violation(monkeypatch):
+def test_digest_that_includes_later_calls_is_a_violation_unless_it_is_confirmed(monkeypatch):
     def digests_of_live_state(_, reader):
         yield
         return (yield from reader(None))
 
     monkeypatch.setattr(digester, "read_beside_calls", digests_of_live_state)
+    assert busy_tills(1).violation is None
+    monkeypatch.setattr(StateComparison, "_may_be_inexact", lambda *_: False)
     assert busy_tills(1).violation is not None
 
 
