@@ -11,7 +11,6 @@ from clusterconsensus import Machine, OutboxHandler, Refusal, Settings, Table, o
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine.readings.earlier_state import EarlierState
 from clusterconsensus.runtime.versions.repair import digester
-from clusterconsensus.runtime.versions.repair.comparison import StateComparison
 from clusterconsensus.simulation import Cluster, OwnWorkload, World, draw, machine, run
 from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
@@ -154,25 +153,23 @@ def test_calls_run_during_snapshots_and_comparisons_of_a_small_state(monkeypatch
 @pytest.mark.slow
 def test_snapshot_that_includes_later_calls_is_a_violation(monkeypatch):
     monkeypatch.setattr(EarlierState, "on_value", lambda *_: None)
-    monkeypatch.setattr(digester, "read_beside_calls", lambda _, reader: digests_at_once(reader))
+    monkeypatch.setattr(digester, "read_beside_calls", digests_at_once)
     assert busy_tills(1).violation.rule == "I-14"
 
 
-def digests_at_once(reader):
+def digests_at_once(_, reader, __):
     result = finish(reader(None))
     yield
     return result
 
 
 @pytest.mark.slow
-def test_digest_that_includes_later_calls_is_a_violation_unless_it_is_confirmed(monkeypatch):
-    def digests_of_live_state(_, reader):
+def test_digest_that_includes_later_calls_is_a_violation(monkeypatch):
+    def digests_of_live_state(_, reader, __):
         yield
         return (yield from reader(None))
 
     monkeypatch.setattr(digester, "read_beside_calls", digests_of_live_state)
-    assert busy_tills(1).violation is None
-    monkeypatch.setattr(StateComparison, "_may_be_inexact", lambda *_: False)
     assert busy_tills(1).violation is not None
 
 

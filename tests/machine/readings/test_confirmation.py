@@ -1,4 +1,4 @@
-"""A master acts on digests that differ only after a round for which the calls have waited."""
+"""A master acts on digests that differ only after a second round, which looks for caches."""
 
 # ruff: noqa: RUF012
 
@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 from clusterconsensus import Machine, Table
 from clusterconsensus.machine.readings.earlier_state import EarlierState
+from clusterconsensus.machine.readings.references import may_be_exposed
+from clusterconsensus.runtime.versions.repair import digester
 from clusterconsensus.runtime.versions.repair.comparison import StateComparison
 from clusterconsensus.runtime.versions.repair.schedule import Depth
 from tests.machine.readings.random_readings import use_short_steps
@@ -41,11 +43,14 @@ class Bank(Machine):
 
 
 @pytest.mark.essential
-@pytest.mark.parametrize("is_corrupt", [False, True])
-def test_digest_that_a_cached_row_has_changed_is_no_divergence(tmp_path, monkeypatch, is_corrupt):
+@pytest.mark.parametrize(("is_corrupt", "is_kept"), [(False, False), (False, True), (True, False)])
+def test_digest_that_a_cached_row_has_changed_is_no_divergence(
+    tmp_path, monkeypatch, is_corrupt, is_kept
+):
     use_short_steps(monkeypatch)
     banks = {name: Bank() for name in "ab"}
-    paused, verdicts = [], []
+    paused, verdicts, held = [], [], []
+    remembered.clear()
     read, post = EarlierState.read, StateComparison._post_comparison
 
     def read_after_payment(state, reader):
@@ -54,12 +59,19 @@ def test_digest_that_a_cached_row_has_changed_is_no_divergence(tmp_path, monkeyp
             yield
         return (yield from read(state, reader))
 
+    def refill_cache(machine):
+        if is_kept:
+            remembered[id(machine)] = machine.accounts[ROWS - 1]
+        held.append(may_be_exposed(machine))
+        return held[-1]
+
     def note_verdict(comparison, current, name, rank):
         if current.depth is Depth.WHOLE:
             verdicts.append(comparison._differing_parts(current, name))
         post(comparison, current, name, rank)
 
     monkeypatch.setattr(EarlierState, "read", read_after_payment)
+    monkeypatch.setattr(digester, "may_be_exposed", refill_cache)
     monkeypatch.setattr(StateComparison, "_post_comparison", note_verdict)
 
     async def main():
@@ -82,5 +94,6 @@ def test_digest_that_a_cached_row_has_changed_is_no_divergence(tmp_path, monkeyp
             await master.call(Bank.pay)
             await until(lambda: verdicts)
             assert bool(verdicts[0]) == is_corrupt
+            assert held == [is_kept, is_kept]
 
     run(main())

@@ -91,13 +91,17 @@ class EarlierState(Watch, StoppedState):
 
     def close(self) -> None:
         """Stop observing, and free the copies in steps."""
+        release_soon(self._let_go())
+
+    def _let_go(self) -> list[Any]:
+        """Stop observing, and return all that remains to be freed."""
         super().close()
         for value in self.values.values():  # other references keep their items, so this is quick
             self._copies.pop(id(value), None)
         held = [self.values, self._copies, self._taken, self._listed, self._stored_ids]
         self.values, self._copies, self._taken, self._listed = {}, {}, {}, []
         self._stored_ids = set()
-        release_soon(held)
+        return held
 
     def read[T](self, steps: Generator[None, None, T]) -> Generator[None, None, T]:
         """Run the steps of a reader, and then verify that no change has escaped.
@@ -123,6 +127,7 @@ class EarlierState(Watch, StoppedState):
         if self._has_had_calls:
             yield from self._find_exposed()
         self.check()
+        yield from _release_in_steps(self._let_go())  # the next reading would count the copies
         return result
 
     def _find_exposed(self) -> Iterator[None]:

@@ -31,7 +31,7 @@ class QueryProbe:
 
     def __init__(self, machine: object, runs: Counter[int]) -> None:
         self._runs = runs
-        self._layers = _outer_layers(machine)
+        self._layers = outer_layers(machine)
         self._counts = list(map(getrefcount, self._objects()))
 
     def _objects(self) -> Iterator[Any]:
@@ -48,7 +48,7 @@ class QueryProbe:
         return is_found
 
 
-def _outer_layers(machine: object) -> list[Collection[Any]]:
+def outer_layers(machine: object) -> list[Collection[Any]]:
     """Return the attributes, their items, and in a small state the deeper parts."""
     values = vars(machine)
     flat = plan_of(type(machine)).flat

@@ -7,7 +7,7 @@ accounts for. That covers every global variable, cache and thread, without searc
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping, Set
-from itertools import accumulate, chain, repeat
+from itertools import accumulate, chain, compress, repeat
 from sys import getrefcount
 from typing import Any
 from weakref import getweakrefcount
@@ -16,6 +16,7 @@ from clusterconsensus.codec.kinds import CONTAINERS, kind_of
 from clusterconsensus.machine.atomic.layouts import LAYOUTS
 from clusterconsensus.machine.indexes.catalog import SLOT, Catalog, TableIndexes
 from clusterconsensus.machine.readings.parts import can_change, references_of, without_atoms
+from clusterconsensus.machine.readings.query_probe import outer_layers
 from clusterconsensus.machine.readings.watch import Watch
 from clusterconsensus.util.memory import release_soon
 
@@ -57,6 +58,21 @@ def _with_several_references(objects: list[Any], known: Mapping[int, int]) -> li
 def _indexed_tables(machine: object) -> list[TableIndexes]:
     catalog: Catalog | None = getattr(machine, SLOT, None)
     return [*catalog.tables.values()] if catalog else []
+
+
+def may_be_exposed(machine: object) -> bool:
+    """Return whether an outer object has several references, in one step and without a census."""
+    try:
+        objects = [*chain.from_iterable(outer_layers(machine))]
+        counts, base = _counts_of(objects)
+        objects = [
+            *compress(objects, map((base + 1).__lt__, counts)),
+            *filter(getweakrefcount, objects),
+        ]
+        known = Counter(id(each.rows) for each in _indexed_tables(machine))
+        return bool(_with_several_references(without_atoms(objects), known))
+    except TypeError:  # a compiled value
+        return True
 
 
 class Census:
