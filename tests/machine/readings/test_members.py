@@ -85,6 +85,29 @@ def calls_beside(monkeypatch):
     assert not observers_by_machine_id
 
 
+@pytest.fixture
+def phases_await_a_call(monkeypatch, calls_beside):
+    """Let no survey or reading end before a call, however slow the disk is."""
+
+    def after_a_call(steps):
+        def delayed(*arguments):
+            count = len(ended)
+            while len(ended) == count:
+                yield
+            return (yield from steps(*arguments))
+
+        return delayed
+
+    ended = []
+    for phase in (Survey, EarlierState):
+        noted = phase.on_call_ended
+        monkeypatch.setattr(
+            phase, "on_call_ended", lambda *each, noted=noted: ended.append(noted(*each))
+        )
+    monkeypatch.setattr(Survey, "steps", after_a_call(Survey.steps))
+    monkeypatch.setattr(EarlierState, "read", after_a_call(EarlierState.read))
+
+
 async def call_until(future, member, method):
     while not future.done():
         with suppress(ApplyError):
@@ -98,6 +121,7 @@ async def until_observed(machine, kind=EarlierState):
 
 
 @pytest.mark.essential
+@pytest.mark.usefixtures("phases_await_a_call")
 @pytest.mark.parametrize(
     ("method", "is_held"),
     [
@@ -235,6 +259,7 @@ def request_digests(member):
 
 
 @pytest.mark.essential
+@pytest.mark.usefixtures("phases_await_a_call")
 def test_digests_during_calls_show_their_sequence_and_postpone_a_snapshot(tmp_path, calls_beside):
     async def main():
         async with cluster(tmp_path, settings=SETTINGS) as members:
@@ -244,11 +269,12 @@ def test_digests_during_calls_show_their_sequence_and_postpone_a_snapshot(tmp_pa
             await member.call(Bank.fill)
             expected = content_of(finish(digest_of(bank)()), is_whole=True, is_sample=False)
             snapshot = asyncio.ensure_future(member.snapshot())
-            await until_observed(bank)
+            await call_until(asyncio.ensure_future(until_observed(bank)), member, Bank.fill)
+            calls_beside.clear()
             summary = await call_until(request_digests(member), member, Bank.pay_or_fail)
             assert (summary.content, snapshot.done()) == (expected, False)
             assert calls_beside
-            await snapshot
+            await call_until(snapshot, member, Bank.pay)
 
     run(main())
 
