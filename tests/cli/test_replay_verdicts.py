@@ -89,7 +89,9 @@ EVERY_KIND = {
         {"order": f"«|{NOTE}»", "place": "«|order.note = key»"}, "orders['web-0'].note", "running"
     ),
     "field-behind-branch": Edit({"order": f"«|{NOTE}»", "place": f"«|if {NEW}: order.note = key»"}),
-    "none-behind-branch": Edit({"place": f"«|if {NEW}: order.item = None»"}, "the next snapshot"),
+    "unsaved-behind-branch": Edit(
+        {"place": f"«|if {NEW}: order.item = order.lines[0]»"}, "the next snapshot"
+    ),
     "default-after-field": Edit({"order": CURRENCY, "place": KEEP_EURO}, releases=3),
     "renamed-with-field": Edit(
         RENAMED | {"Line": "«Line|Item»", "order": f"«|{NOTE}»", "line": "«|count: int = 1»"}

@@ -17,6 +17,7 @@ pytestmark = [
 ]
 
 KINDS = ["class", "custom", "store", "disk"]
+TOO_NEW = f"feature level {FEATURE_LEVEL}, which is too new"
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +58,7 @@ def test_late_rollback_fails_and_loses_nothing(tmp_path, released, kind, is_kill
         with pytest.raises((ConnectionError, AssertionError), match=r"has ended|is gone|a: read"):  # noqa: PT012
             await restart(group, "a", released, is_killed=is_killed)
             await ask(group, "a", "read")
-        assert "Expected `array`, got `int`" in group.logs() or "version 2" in group.logs()
+        assert TOO_NEW in group.logs()
         await restart(group, "a", SOURCE, is_killed=True)
         assert await ask(group, "a", "read") == expected
 
@@ -75,7 +76,7 @@ def test_late_rollback_of_one_member_does_not_lower_the_level(tmp_path, released
         expected |= await add(group, "a", 2)
         with contextlib.suppress(ConnectionError):  # it fails at its start, or soon afterwards
             await restart(group, "c", released, is_killed=True)
-        await until(lambda: "Expected `array`, got `int`" in group.logs())
+        await until(lambda: TOO_NEW in group.logs())
         expected |= await add(group, "a", 3)
         assert await group.level(await group.master("a", "b")) == FEATURE_LEVEL
         await restart(group, "c", SOURCE, is_killed=True)

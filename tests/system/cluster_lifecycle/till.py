@@ -3,7 +3,7 @@
 from clusterconsensus import Machine, query
 
 
-class Till(Machine):
+class Till(Machine, atomic_since=1):  # the previous release runs it too
     sold: int = 0
 
     def sell(self) -> tuple[int, int]:
