@@ -9,6 +9,7 @@ import pytest
 
 from clusterconsensus import Machine, OutboxHandler, Refusal, Settings, Table, outbox, query
 from clusterconsensus.errors import InvalidChangeError
+from clusterconsensus.machine.atomic.observers import observers_by_machine_id
 from clusterconsensus.machine.readings.earlier_state import EarlierState
 from clusterconsensus.runtime.versions.repair import digester
 from clusterconsensus.simulation import Cluster, OwnWorkload, World, draw, machine, run
@@ -111,6 +112,7 @@ def test_run_with_a_handler_settles_every_item_and_repeats_its_trace(seed):
     ]
     assert [each.violation for each in results] == [None, None]
     assert results[0].trace == results[1].trace
+    assert observers_by_machine_id.keys().isdisjoint(map(id, shops))
     newest = max(shops, key=lambda shop: len(shop.receipts))
     assert newest.orders
     assert dict(newest.receipts) == {key: f"receipt {key}" for key in range(1, newest.orders + 1)}

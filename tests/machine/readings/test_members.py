@@ -77,6 +77,7 @@ def calls_beside(monkeypatch):
     use_short_steps(monkeypatch)
     monkeypatch.setattr(Snapshotter, "_is_idle", lambda _: False)
     remembered.clear()
+    observers_by_machine_id.clear()  # other tests kill members on virtual time
     found, on_call_ended = [], EarlierState.on_call_ended
     monkeypatch.setattr(
         EarlierState, "on_call_ended", lambda *each: found.append(on_call_ended(*each))

@@ -47,7 +47,7 @@ def test_expiring_keys_of_the_release_keep_their_age_and_expire(tmp_path, tmp_pa
                 await group.running[master].ask("transfer", to="a")
         await skip(group, 0.2)
         view = await agreed(group, lambda view: view["clock"] >= 0.6 * TTL)
-        assert (view["keys"], view["format"]) == (KEYS, 3)
+        assert (view["keys"], view["format"]) == (KEYS, 4)
 
         for name in "bc":
             await group.upgrade(name)
