@@ -113,6 +113,7 @@ def test_slow_confirmation_counts_towards_the_wait_for_a_check(with_member, chec
     async def test(member):
         first, second = distinct("shelf.large[{}]", 2)
         await member.read(first)
+        await asyncio.sleep(0)  # the next query may then begin a time slice
         driver = member._serving()
         with monkeypatch.context() as patch:
 
