@@ -48,6 +48,11 @@ def loop_threads() -> list[threading.Thread]:
     return [each for each in started if each.name == "clusterconsensus-loop"]
 
 
+def thread_of(participant) -> int:
+    """Return the id of a participant's loop thread, which an earlier test may have started."""
+    return participant.read(lambda _: threading.get_ident())
+
+
 @pytest.mark.slow
 def test_three_members_in_one_loop_serve_many_threads(tmp_path: Path) -> None:
     ports = Ports()
@@ -55,7 +60,6 @@ def test_three_members_in_one_loop_serve_many_threads(tmp_path: Path) -> None:
     for member in members:
         member.start()
     try:
-        assert len(loop_threads()) == 1
         a.init_master()
         assert a.is_master
         a.add_participant(b.member)
@@ -63,6 +67,7 @@ def test_three_members_in_one_loop_serve_many_threads(tmp_path: Path) -> None:
         assert b.wait_for_master() == b.current_master == a.member
         assert b.has_master
         assert not b.is_master
+        assert thread_of(a) == thread_of(b) == thread_of(c)
 
         callers = [Background(members[i % 3].submit, ["x", 1]) for i in range(THREADS)]
         assert {caller.outcome() for caller in callers} == set(range(1, THREADS + 1))
@@ -97,8 +102,8 @@ def test_submits_from_many_threads_are_batched(tmp_path: Path) -> None:
 
 
 def test_participant_can_use_separate_loop_thread(tmp_path: Path) -> None:
-    with founded(tmp_path / "1"), founded(tmp_path / "2", loop_thread=LoopThread()):
-        assert len(loop_threads()) == 2
+    with founded(tmp_path / "1") as one, founded(tmp_path / "2", loop_thread=LoopThread()) as other:
+        assert thread_of(one) != thread_of(other)
     assert loop_threads() == []
 
 

@@ -1,6 +1,7 @@
 """An object that is passed to another process is refused with the remedy."""
 
 import pickle
+from contextlib import closing
 
 import pytest
 
@@ -25,10 +26,12 @@ def test_recipe_is_not_pickled(client, kind):
     assert_refused(RECIPES[kind](client(ADDRESS), "name"))
 
 
+@pytest.mark.slow
 def test_members_and_clients_are_not_pickled(tmp_path):
-    for kind in (Store, sync.Store):
-        assert_refused(kind("a", members={"a": ADDRESS}, directory=tmp_path))
-        assert_refused(kind("a", members={"a": ADDRESS}, directory=tmp_path, shared="process"))
+    for options in ({}, {"shared": "process"}):
+        assert_refused(Store("a", members={"a": ADDRESS}, directory=tmp_path, **options))
+        with closing(sync.Store("a", members={"a": ADDRESS}, directory=tmp_path, **options)) as own:
+            assert_refused(own)
     assert_refused(Store("a", members={"a": ADDRESS}, directory=tmp_path).participant)
     assert_refused(Client(ADDRESS, "shop"))
     assert_refused(sync.Client(ADDRESS, "shop"))
