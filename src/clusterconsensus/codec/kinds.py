@@ -49,7 +49,7 @@ def _new(like: Any, items: Iterable[Any]) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What the library knows about the values of a type."""
+    """The description of the values of a type."""
 
     shape: Shape
     is_mutable: bool

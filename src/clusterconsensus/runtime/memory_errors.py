@@ -25,7 +25,7 @@ NOTICES_KEPT = 4096
 
 
 class MemoryErrors:
-    """What one applier knows about the entries in which a ``MemoryError`` may be a result."""
+    """One applier's record of the entries in which a ``MemoryError`` may be a result."""
 
     def __init__(self) -> None:
         self.decides: Callable[[OutOfMemory], bool] = lambda call: False

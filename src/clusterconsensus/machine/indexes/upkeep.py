@@ -29,7 +29,7 @@ type Filing = tuple[Any, list[bytes]]
 
 
 class Upkeep:
-    """What one call does to the indexes of its machine.
+    """One call's changes to the indexes of its machine.
 
     Arguments:
         values: The machine's attributes.
@@ -98,7 +98,7 @@ class Upkeep:
 
 
 class Changes:
-    """What one call does to the indexes of one table."""
+    """One call's changes to the indexes of one table."""
 
     __slots__ = (
         *("_before", "_catalog", "_filed", "_forms", "_indexes", "_journal", "_known"),

@@ -31,7 +31,7 @@ REJECTIONS = (
     LookupError,
     AssertionError,
 )
-"""What a decoder, a hook or a validator raises for a mismatch. A lack of memory is not one."""
+"""The errors of a decoder, a hook or a validator for a mismatch. A lack of memory is not one."""
 
 
 class TolerantDecoder:

@@ -15,7 +15,7 @@ from clusterconsensus.codec.kinds import TEXTS, kind_of
 from clusterconsensus.codec.models import decode_as, encode
 
 ENCODE_ERRORS = (OverflowError, UnicodeEncodeError)
-"""What msgspec raises for a value that needs a stand-in."""
+"""msgspec's errors for a value that needs a stand-in."""
 
 _ADDRESSES = (IPv4Address, IPv6Address, IPv4Network, IPv6Network)
 _PATHS = (type(Path()), PurePosixPath, PureWindowsPath)
