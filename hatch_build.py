@@ -4,8 +4,6 @@
 distribution, and ``0`` skips it. By default a failure gives a slower, pure Python package.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

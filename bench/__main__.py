@@ -1,7 +1,5 @@
 """Run the benchmark. Print JSON to stdout and tables to stderr."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import signal

@@ -15,8 +15,6 @@ The transport is mounted into the application instead of listening itself, so th
 open, and one server with one set of logs and limits.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

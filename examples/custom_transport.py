@@ -5,8 +5,6 @@ address is the name of a socket in a shared directory. Each member opens its own
 sending and receives nothing on it, so end-of-file means that the peer has stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -13,8 +13,6 @@ others continue. Restart it with the same command, and it loads its journal (``-
 catches up.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Process-wide setup shared by all tests."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

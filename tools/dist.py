@@ -5,8 +5,6 @@ The wheels are built from the sdist, so a file that it lacks is noticed. The tes
 the sdist without ``src``, so they can import only what was installed.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

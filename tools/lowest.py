@@ -6,8 +6,6 @@ packages cannot be downloaded, the script reports that and skips the tests, sinc
 at fault.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

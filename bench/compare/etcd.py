@@ -6,8 +6,6 @@ clients implement a minimum of HTTP/2, to leave the CPUs to the members. The mem
 reported too, because it depends less on other load.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

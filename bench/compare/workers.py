@@ -4,8 +4,6 @@ Each worker drains a backlog. Ours uses the shared member of its host, in a clus
 uses one Redis server with its default settings, which syncs nothing.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Measures the CPU time that one large call of a class takes in all processes; see ``costs``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Three members run with ``serve``. The caller is this process, and its first address is a follower's.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import time

@@ -1,7 +1,5 @@
 """Calls a class, or lists its calls, and prints the measurement as JSON."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ The variants of the rate take turns, so that a change of the machine's speed aff
 Listings of two lengths show that the time grows linearly, and that the memory does not grow.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

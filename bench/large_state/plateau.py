@@ -5,8 +5,6 @@ third of the requests fills the history, the log cache and the digests of reques
 counted in requests, so it needs no idle machine. The exit status is 1 if the memory still grows.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

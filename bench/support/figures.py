@@ -1,7 +1,5 @@
 """Collects the measurements of each round, and computes ratios and summaries."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import statistics

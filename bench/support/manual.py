@@ -3,8 +3,6 @@
 ``python -m bench.support.manual REPORT.json...`` prints them from the reports of earlier runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import statistics

@@ -1,7 +1,5 @@
 """Runs PostgreSQL's programs, as another user if the benchmark runs as root."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import secrets

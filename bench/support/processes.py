@@ -5,8 +5,6 @@ responds with one JSON line, and logs to a file. It exits when its input closes.
 if the parent dies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Builds the report (machine details, figures and ratios) and prints it as tables."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

@@ -4,8 +4,6 @@ The library misses a program that is linked statically, drops ``LD_PRELOAD`` or 
 ``O_DSYNC``. Each durable system must therefore pass ``SlowDisk.verify`` before it is measured.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

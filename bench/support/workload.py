@@ -3,8 +3,6 @@
 An environment variable overrides the value size in child processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -20,8 +20,6 @@ network outage, but may be stale. Listing the flags is linearizable. A change th
 ``"version"`` is refused if the flag has changed since that version.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

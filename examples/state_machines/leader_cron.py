@@ -18,8 +18,6 @@ lower than the highest it has seen. That stops a frozen job that resumes after a
 If a member dies during a turn, the turn is not repeated, because its progress is unknown.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -16,8 +16,6 @@ SIGTERM and SIGINT stop the member cleanly.
 Exit status: 0 after a clean stop, 1 after an error, 2 for invalid options.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -4,8 +4,6 @@ An expected error is printed as ``error CODE: MESSAGE``. The code ``unknown`` me
 may have been applied; ``retry`` gets its outcome without applying it twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from inspect import signature

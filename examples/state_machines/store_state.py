@@ -9,8 +9,6 @@ It shows how to stream a snapshot, so that the encoded state is never in memory 
 A chunk is a four-byte length followed by a MessagePack list of keys and values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """``python -m clusterconsensus``: the same as the command ``clusterconsensus``."""
 
-from __future__ import annotations
-
 import sys
 
 from clusterconsensus.cli import main

@@ -1,7 +1,5 @@
 """HTTP requests to an admin listener."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import aiohttp

@@ -1,7 +1,5 @@
 """The admin listener: health probes, access control and the cluster-wide event stream."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The admin page in a real browser: live failover of real processes, and layout with long names."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -1,7 +1,5 @@
 """The admin listener of a blocking participant or store."""
 
-from __future__ import annotations
-
 import urllib.request
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Shared helpers for the tests of ``clusterconsensus simulate``."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

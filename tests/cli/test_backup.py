@@ -1,7 +1,5 @@
 """The ``snapshot`` and ``recover`` commands, and starting a cluster from their output."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

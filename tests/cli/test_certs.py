@@ -1,7 +1,5 @@
 """The ``certs`` command. Its certificates must pass strict TLS verification."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

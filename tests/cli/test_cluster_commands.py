@@ -1,7 +1,5 @@
 """Commands that administer a running cluster: their output, effects and exit codes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

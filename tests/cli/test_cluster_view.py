@@ -1,7 +1,5 @@
 """``ClusterView`` builds the state of a cluster from the admin event stream."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The demo with real processes: it passes, detects lost writes and cleans up."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The demo's final check detects injected errors and reports no false positives."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

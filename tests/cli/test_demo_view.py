@@ -1,7 +1,5 @@
 """The demo's output on terminals of different sizes and encodings."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """The command-line entry point: usage errors, help and missing optional packages."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

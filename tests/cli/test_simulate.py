@@ -1,7 +1,5 @@
 """``clusterconsensus simulate``: options, output and exit codes."""
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import json

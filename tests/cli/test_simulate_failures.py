@@ -1,7 +1,5 @@
 """``clusterconsensus simulate`` with failing seeds and with user-defined state machines."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """Mutants and stories (scripted scenarios) in the ``simulate`` and ``explore`` commands."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import shlex

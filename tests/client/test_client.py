@@ -1,7 +1,5 @@
 """``Client``: failover between members, error propagation and exactly-once submits."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import AsyncExitStack

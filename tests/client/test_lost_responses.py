@@ -2,8 +2,6 @@
 ends in the meantime (X6).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -4,8 +4,6 @@
 not depend on the Python version, the machine or the process.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import sys

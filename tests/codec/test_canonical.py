@@ -2,8 +2,6 @@
 deterministic keep their encoding.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from random import Random

@@ -1,7 +1,5 @@
 """The codec logs one warning for each type that is decoded as a different type."""
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from uuid import UUID

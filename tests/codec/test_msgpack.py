@@ -1,7 +1,5 @@
 """The default codec: round trips, and immediate errors for unsupported values."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

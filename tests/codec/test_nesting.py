@@ -4,8 +4,6 @@ Encoding rejects values that a member with another Python version or stack size 
 Values that are already in a log are decoded at any depth.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from datetime import date

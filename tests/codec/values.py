@@ -4,8 +4,6 @@ The same seed gives equal values in every process and on every Python version. S
 reverse to change their iteration order.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import struct

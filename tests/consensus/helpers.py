@@ -1,7 +1,5 @@
 """Settings and steps that several tests of a single replica share."""
 
-from __future__ import annotations
-
 from clusterconsensus.consensus import effects
 from clusterconsensus.consensus.messages import Accepted, Group
 from clusterconsensus.consensus.sessions import encode_requests

@@ -1,7 +1,5 @@
 """An example of every message, and its recorded encoding."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from clusterconsensus.consensus.messages import (

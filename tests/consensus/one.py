@@ -1,7 +1,5 @@
 """Harness for a single replica: it feeds events, collects effects and has a manual clock."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The acceptor: its responses to probes, prepares and accepts, and what must be durable first."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.consensus import effects, events

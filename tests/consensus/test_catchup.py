@@ -1,7 +1,5 @@
 """Catch-up by snapshot: chunk transfer, rate limit, installation and log compaction."""
 
-from __future__ import annotations
-
 import math
 from zlib import crc32
 

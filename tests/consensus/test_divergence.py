@@ -1,7 +1,5 @@
 """Which of two differing copies is quarantined, and how it is repaired (R9, V2 to V5)."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.consensus import effects, events

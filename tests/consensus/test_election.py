@@ -1,7 +1,5 @@
 """Elections from the candidate's side: timers, probes, prepares and log adoption."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The feature level recorded in entries, which selects the rules for applying them (R8)."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus import WrongDirectoryError

@@ -1,7 +1,5 @@
 """Mastership handover (E11), on the master and on the target."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.consensus import effects, events

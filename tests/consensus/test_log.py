@@ -1,7 +1,5 @@
 """The in-memory log: contiguity, truncation, merging, eviction, compaction and configurations."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

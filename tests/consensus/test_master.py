@@ -1,7 +1,5 @@
 """The master: batching, pipelining, commit, stepping down and follower progress."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

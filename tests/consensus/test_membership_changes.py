@@ -1,7 +1,5 @@
 """The next step and the resulting configuration for each kind of membership change."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -5,8 +5,6 @@ a default. ``golden/messages.txt`` has a line for each message type, and one for
 that an earlier version sends. Never change or remove the latter.
 """
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 import msgspec

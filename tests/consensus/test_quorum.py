@@ -1,7 +1,5 @@
 """Majority calculations."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import pytest

@@ -2,8 +2,6 @@
 that started after the read or a lease.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.consensus import effects, events

@@ -2,8 +2,6 @@
 sequence.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.consensus import effects, events

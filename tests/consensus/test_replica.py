@@ -1,7 +1,5 @@
 """``Replica``: event dispatch, bootstrap, halting and applying."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.consensus import effects, events, messages

@@ -1,7 +1,5 @@
 """``ReplicaState``: monotonic fields, durability tracking and role change events."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.consensus import effects

@@ -1,7 +1,5 @@
 """Replicated time (R10) never decreases or stalls, and advances with the monotonic clock."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

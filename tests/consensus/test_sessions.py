@@ -1,7 +1,5 @@
 """The session table is identical on every member, even if requests are duplicated."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The core's value types: ordering, string forms and checksums."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The manual matches the code: settings, errors, names, rules, links and the first program."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import contextlib

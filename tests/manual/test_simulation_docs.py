@@ -1,7 +1,5 @@
 """The simulator's manual is accurate: the tutorial works and its lists are complete."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

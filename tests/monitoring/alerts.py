@@ -4,8 +4,6 @@ Only the PromQL that the rules need is supported: ``or``, and a threshold on a c
 its per-cluster maximum or sum. Rules over a time range (``rate``, ``increase``) are skipped.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Health findings, liveness and readiness, derived from a member's status."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Prometheus metrics, and the documentation of every metric and alert."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -4,8 +4,6 @@ Nothing here depends on the machine's speed. Intervals are short to keep the tes
 always waits for a condition, with a generous timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc

@@ -1,7 +1,5 @@
 """Errors for addresses that are invalid, unreachable, or belong to the wrong member."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Bootstrapping a cluster from a member list, and the diagnostics when that fails."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, closing

@@ -1,7 +1,5 @@
 """Client calls: their JSON form, required permissions, errors and size limits."""
 
-from __future__ import annotations
-
 import time
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Fault isolation between clusters that share processes and transports."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

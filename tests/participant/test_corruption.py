@@ -1,7 +1,5 @@
 """Disk corruption is detected, reported and repaired from the other members (W3 to W8)."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Event streams and handlers, including slow readers and handlers that raise."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Failover and elections with real participants."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

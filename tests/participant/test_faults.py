@@ -1,7 +1,5 @@
 """Disks that are full, fail or hang, and state machines that are not deterministic."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

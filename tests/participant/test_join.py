@@ -1,7 +1,5 @@
 """Joining a cluster from outside, by the address of any of its members."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

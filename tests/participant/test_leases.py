@@ -1,7 +1,5 @@
 """Lease reads and reads with bounded staleness (L2, L4)."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

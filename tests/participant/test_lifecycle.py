@@ -1,7 +1,5 @@
 """The participant's lifecycle: argument validation, start, close, bootstrap and restart."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Calls from an event loop, thread or process other than the participant's own."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Adding, removing, replacing and moving members, and refusing the wrong ones."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

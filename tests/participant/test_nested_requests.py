@@ -1,7 +1,5 @@
 """A client cannot crash a member by submitting a deeply nested change."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Members that restart at new addresses find each other through the member list."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 

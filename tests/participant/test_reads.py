@@ -1,7 +1,5 @@
 """Reads return current data or fail, unless the caller allows stale data."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Results of ``apply`` are equal on all members, even where Python is nondeterministic."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Snapshots, compaction and catching up with a snapshot, on real sockets and files."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

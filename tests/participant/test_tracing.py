@@ -1,7 +1,5 @@
 """OpenTelemetry spans are created only within traced requests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

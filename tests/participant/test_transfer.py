@@ -1,7 +1,5 @@
 """Mastership transfer: on request, by priority, and before a clean shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

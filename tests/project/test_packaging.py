@@ -1,7 +1,5 @@
 """The wheel includes the compiled library, and can also be built without a compiler."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

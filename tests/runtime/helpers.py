@@ -1,8 +1,6 @@
 """Runtime test fixtures: states, log entries, and a bench on which ``SubmitQueue``
 stands."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Coroutine, Sequence

@@ -1,7 +1,5 @@
 """Shared helpers for snapshot tests: a manually stepped worker and stores on real files."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

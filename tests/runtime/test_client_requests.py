@@ -1,7 +1,5 @@
 """Requests that a member forwards for external clients (X6)."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

@@ -1,7 +1,5 @@
 """Envelope validation: which messages reach the core, and which are counted and dropped."""
 
-from __future__ import annotations
-
 import logging
 
 import msgspec

@@ -3,8 +3,6 @@
 Never change or remove a line of ``golden/envelope.txt``. A new header format needs a new version.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from clusterconsensus.consensus.messages import Identify, Message, ReadAsk

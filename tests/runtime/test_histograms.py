@@ -1,7 +1,5 @@
 """Histograms and the latency and size measurements built on them."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.runtime.histograms import CommitTimes, EntrySizes, Histogram

@@ -1,7 +1,5 @@
 """Join requests, on the joining member and on the member that forwards them to the master."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import cast

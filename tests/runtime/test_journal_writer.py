@@ -1,7 +1,5 @@
 """The journal writer on real files, with and without the compiled disk thread."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

@@ -1,7 +1,5 @@
 """Log records identify their cluster and member in structured fields."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

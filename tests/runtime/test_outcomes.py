@@ -1,7 +1,5 @@
 """The encoding of results and errors of changes, and their comparison between members."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.calls import outcomes

@@ -1,7 +1,5 @@
 """The event loop busy-polls only while responses arrive quickly."""
 
-from __future__ import annotations
-
 import asyncio
 
 from clusterconsensus.runtime.requests.reads import BusyPolling

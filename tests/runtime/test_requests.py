@@ -1,7 +1,5 @@
 """Pending reads and membership requests: batching, retries and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The scrubber rereads all stored data at a limited rate and reports corruption."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

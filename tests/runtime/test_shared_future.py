@@ -1,7 +1,5 @@
 """A result shared by many waiting tasks, each of which can be cancelled independently."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -1,7 +1,5 @@
 """Taking snapshots while entries are applied: triggers, consistency and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """The outcome that a caller gets when a submit times out or is retried."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.consensus.messages import Refusal

@@ -1,7 +1,5 @@
 """The submit queue: grouping, resending, sessions and limits."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -1,7 +1,5 @@
 """Snapshot transfer between members: loading, storing and installing chunks."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The worker thread for blocking calls: ordering, errors and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """External clients in a simulated cluster whose state counts their changes."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

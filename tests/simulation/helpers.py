@@ -1,7 +1,5 @@
 """An observer of the simulated network."""
 
-from __future__ import annotations
-
 
 class Watched:
     """A watcher that counts message outcomes."""

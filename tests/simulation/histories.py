@@ -1,7 +1,5 @@
 """Valid, corrupted and explicit client histories, and a brute-force linearizability check."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterable
 from random import Random

@@ -1,7 +1,5 @@
 """Synthetic recordings for testing the report page without running a cluster."""
 
-from __future__ import annotations
-
 import random
 
 from clusterconsensus.simulation.report.recording import Recorder, Recording

@@ -1,7 +1,5 @@
 """Simulated clusters bootstrap from a member list under continuous faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.simulation.bootstrap_scenario import bootstrap

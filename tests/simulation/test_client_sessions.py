@@ -2,8 +2,6 @@
 once and always returns its original result (X6).
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Random changes of every type keep their meaning through the codec; invalid ones are rejected."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulated members that start on corrupt directories: repair from peers, and elections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 

@@ -1,7 +1,5 @@
 """The simulated disk: visibility, durability and the states after a power failure."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """The recording of client operations in a history."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """A member's lease obligation survives restarts and changes of settings (L2)."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

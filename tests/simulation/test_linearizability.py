@@ -1,7 +1,5 @@
 """The linearizability checker: agreement with brute force, known anomalies and scalability."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

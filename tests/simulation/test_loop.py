@@ -1,7 +1,5 @@
 """The virtual-time event loop keeps asyncio's semantics and rejects access to the real world."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Simulated hosts run the real participant, and lose the same data in a fault as real hosts."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

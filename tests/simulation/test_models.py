@@ -1,7 +1,5 @@
 """Each built-in state machine is checked against its sequential model."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from random import Random

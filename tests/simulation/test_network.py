@@ -1,7 +1,5 @@
 """The simulated network: ordering, faults, connections and disconnect notifications."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from random import Random

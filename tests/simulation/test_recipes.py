@@ -1,7 +1,5 @@
 """The store workloads. The deliberate bugs for rules T1 to T11 show that the checks can fail."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

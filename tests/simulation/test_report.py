@@ -1,7 +1,5 @@
 """The recorder, and the self-contained HTML report of a failing run."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import html.parser

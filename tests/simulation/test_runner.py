@@ -1,7 +1,5 @@
 """Running many seeds in worker processes: results are complete and independent of worker count."""
 
-from __future__ import annotations
-
 import itertools
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which sessions are expired or evicted, and which never are (X2)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

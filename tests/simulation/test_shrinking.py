@@ -1,7 +1,5 @@
 """Shrinking a failing plan to a smaller one with the same violation."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

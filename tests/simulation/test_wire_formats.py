@@ -1,7 +1,5 @@
 """The wire formats of the other transports preserve simulated messages and do not change a run."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

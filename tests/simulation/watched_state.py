@@ -1,7 +1,5 @@
 """A state wrapper that turns the findings of the call detector into errors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ All share a workload: ``["put", name, number]`` and ``["take", name]``. A line t
 here`` is the location that the call detector must report.
 """
 
-from __future__ import annotations
-
 import collections
 import datetime
 import json

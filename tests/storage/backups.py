@@ -1,7 +1,5 @@
 """Data directories to back up and restore."""
 
-from __future__ import annotations
-
 import msgspec
 
 from clusterconsensus.consensus.effects import Persist

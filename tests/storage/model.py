@@ -1,7 +1,5 @@
 """Shared helpers for the storage tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from clusterconsensus.simulation.world.disk import Disk

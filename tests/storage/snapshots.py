@@ -1,7 +1,5 @@
 """Shared helpers for the snapshot storage tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from clusterconsensus.consensus.types import Configuration, Position, Seat, SnapshotId, Standing

@@ -1,7 +1,5 @@
 """Backup, restore and disaster recovery: contents, reports and crash safety."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from functools import partial

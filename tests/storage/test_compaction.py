@@ -1,7 +1,5 @@
 """Journal compaction, reset, salvage and scrubbing, and the golden journal files."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

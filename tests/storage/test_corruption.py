@@ -1,7 +1,5 @@
 """Journal corruption is detected and reported; a write torn by a crash is not corruption (W3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """``RealFiles``: short reads and writes, space reservation, locks and operating system errors."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

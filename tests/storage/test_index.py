@@ -1,7 +1,5 @@
 """The sparse journal index, and scanning records to find an entry by sequence."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.consensus.effects import Persist

@@ -1,7 +1,5 @@
 """Read-only inspection of a data directory."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -2,8 +2,6 @@
 but a full disk does not.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

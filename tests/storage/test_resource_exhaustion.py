@@ -4,8 +4,6 @@ systems (btrfs, ZFS).
 Acknowledged data survives, the journal stays usable, and the write is repeated when there is space.
 """
 
-from __future__ import annotations
-
 import errno
 from random import Random
 

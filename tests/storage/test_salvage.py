@@ -1,7 +1,5 @@
 """Salvaging a corrupt journal either recovers the promised ballot with certainty or is refused."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

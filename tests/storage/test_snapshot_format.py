@@ -1,7 +1,5 @@
 """The snapshot file format: its bytes are stable, and any modification is detected."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stored snapshots: opening, retention, verification, removal and crash safety."""
 
-from __future__ import annotations
-
 import errno
 import tracemalloc
 from collections.abc import Callable

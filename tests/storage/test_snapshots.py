@@ -1,7 +1,5 @@
 """Writing and receiving snapshots is atomic under any failure."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 from collections.abc import Iterable, Iterator

@@ -2,8 +2,6 @@
 namespaces, which requires Linux and root.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

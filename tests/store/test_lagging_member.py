@@ -3,8 +3,6 @@
 Its waiters therefore keep their places, and must not block everyone after them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

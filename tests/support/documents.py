@@ -9,8 +9,6 @@ Comments, which readers do not see, give the names:
 - ``<!-- passage: NAME -->`` and ``<!-- end -->`` enclose a list or a table.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from functools import cache

@@ -1,7 +1,5 @@
 """Detects whether this system lets a test create namespaces."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Waits for conditions, with a timeout that allows for the load on the machine."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Mark a test with ``needs("curl")``, or call ``require``. Skips for the platform 
 first, and stay skips.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

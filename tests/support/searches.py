@@ -5,8 +5,6 @@ these tests, in full; for combinations, it runs those that ``make test`` omits. 
 tests with the marker ``slow``, as ``make slow`` does.
 """
 
-from __future__ import annotations
-
 import os
 import zlib
 from collections.abc import Collection, Iterable

@@ -3,8 +3,6 @@
 ``python -m tests.sync.child forks|ends DIRECTORY ADDRESS ADDRESS``
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Helpers for the tests of the blocking wrappers."""
 
-from __future__ import annotations
-
 import inspect
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The blocking participant with threads, signals and event loops."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import signal

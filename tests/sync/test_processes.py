@@ -1,7 +1,5 @@
 """A blocking participant whose process forks, or exits without closing it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Settings for quick runs of the conformance suites."""
 
-from __future__ import annotations
-
 from clusterconsensus import Settings
 from clusterconsensus.settings import KIB, MIB
 

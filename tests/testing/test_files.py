@@ -1,7 +1,5 @@
 """The files suite: real and simulated files pass, and each deliberate fault is found."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import PurePath

@@ -1,7 +1,5 @@
 """The simulated network passes the transport conformance suite, on virtual time."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager

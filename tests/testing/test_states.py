@@ -1,7 +1,5 @@
 """Both checks of the state suite detect a faulty state. The examples have correct ones."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

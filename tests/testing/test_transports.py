@@ -1,7 +1,5 @@
 """The transport suite detects each deliberate fault with the intended check."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Transports with one deliberate fault each. The suite must find every one."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Test CAs and certificates, generated in each process."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Sequence

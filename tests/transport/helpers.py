@@ -1,7 +1,5 @@
 """Shared helpers for the transport tests: a recording receiver, condition waits and raw peers."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """Parsing addresses, connecting to them and listening on them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """The client handler sees the same client identity over every transport."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``disconnected`` is reported for a broken connection (E13), but not for a silent peer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

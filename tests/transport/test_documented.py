@@ -1,7 +1,5 @@
 """The page of limits documents the actual limits of the listeners."""
 
-from __future__ import annotations
-
 from clusterconsensus import calls
 from clusterconsensus.admin import listener as admin
 from clusterconsensus.store.member.service import MAX_UNSENT_ENTRIES

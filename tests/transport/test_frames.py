@@ -1,7 +1,5 @@
 """The frame parser with arbitrary splits and invalid input, and the control messages."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

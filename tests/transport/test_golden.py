@@ -3,8 +3,6 @@
 Never change or remove a line of ``golden/frames.txt``. A new frame format needs a new version.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from clusterconsensus.transport.frames import (

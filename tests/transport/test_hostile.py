@@ -1,7 +1,5 @@
 """Invalid input from a peer is counted, and closes only its connection, with a reason."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

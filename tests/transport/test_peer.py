@@ -1,7 +1,5 @@
 """``Peer`` without a network: queueing, connecting and disconnect notifications."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

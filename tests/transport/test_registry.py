@@ -1,7 +1,5 @@
 """Looking up built-in and third-party transports by name."""
 
-from __future__ import annotations
-
 import textwrap
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Rotating certificates and CAs on running members, for every transport."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Several ``TcpTransport`` objects in one process: delivery, order, limits, attach and detach."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """The TCP transport with TLS: authentication of both sides, limits and connection renewal."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

@@ -1,7 +1,5 @@
 """Certificate identities, reloading of certificate files, and where plain text is allowed."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 import textwrap

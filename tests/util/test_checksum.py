@@ -1,7 +1,5 @@
 """Checksums are equal with and without zlib-ng, because only some members may have it."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 import zlib

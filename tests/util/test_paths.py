@@ -1,7 +1,5 @@
 """Paths are made absolute, so that they do not depend on the working directory."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 from pathlib import Path

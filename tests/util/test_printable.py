@@ -1,7 +1,5 @@
 """Untrusted text is escaped, so that it cannot forge log lines or control a terminal."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.util.printable import MAX_CHARACTERS, printable

@@ -15,8 +15,6 @@ Opening a directory after a bit flip must have one of these results (W1, W3):
 If a bit flips while the journal is open, a read must return the correct data or raise.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator

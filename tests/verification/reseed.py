@@ -7,8 +7,6 @@ violate the expected rule, and writes them to ``mutants.txt``. If it finds none,
 became weaker or the search was too short (``--seeds``).
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

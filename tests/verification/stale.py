@@ -5,8 +5,6 @@ prints the new location, and ``--follow`` writes that to ``mutants.txt``. For th
 prints the most similar lines; edit those mutants by hand.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Each byte of a small data directory is corrupted in turn; wrong data is never returned."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -3,8 +3,6 @@
 These tests run the check in ``journal_checks``, and verify that it detects injected bugs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

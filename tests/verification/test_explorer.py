@@ -5,8 +5,6 @@ replayed by the story runner, whose invariant checker must report the same rule 
 The same story must pass on the unmodified core.
 """
 
-from __future__ import annotations
-
 import random
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence

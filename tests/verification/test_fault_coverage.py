@@ -1,7 +1,5 @@
 """Cluster simulations with the matching fault also catch mutants that stories catch."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

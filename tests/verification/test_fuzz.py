@@ -4,8 +4,6 @@ A failure names its seed; ``python -m tests.verification.test_fuzz SEED`` prints
 ``FUZZ_SEEDS=10000`` runs more seeds.
 """
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Schedules, simulated clusters and explored states do not depend on ``PYTHONHASHSEED``."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.simulation.runner.subprocesses import answer

@@ -4,8 +4,6 @@
 the core's timing or messages, ``reseed`` finds new seeds.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import sys

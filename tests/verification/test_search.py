@@ -6,8 +6,6 @@ Stories, mutants and journal crash states are in ``test_stories``, ``test_mutant
 ``test_crash_states``. Set ``PROOF_SEEDS=6000`` for a longer search.
 """
 
-from __future__ import annotations
-
 import os
 
 import msgspec

@@ -5,8 +5,6 @@ with its recorded output.
 ``expect`` lines are still checked.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

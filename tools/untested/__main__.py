@@ -4,8 +4,6 @@ Usage: ``python -m tools.untested COMMAND...``, with the Python of the virtual e
 command uses. The exit status is the command's: the list has no threshold.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 import sysconfig

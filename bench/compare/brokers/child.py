@@ -1,7 +1,5 @@
 """The caller of one variant: ``child.py PARENT VARIABLES``, with the variables as JSON."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Three RabbitMQ nodes with a quorum queue and publisher confirms."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import shutil

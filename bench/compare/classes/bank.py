@@ -3,8 +3,6 @@
 As a program, it takes the argument ``PORT``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

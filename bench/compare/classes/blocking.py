@@ -3,8 +3,6 @@
 Each thread has an account of its own, from index ``FIRST`` on.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

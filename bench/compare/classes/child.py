@@ -1,7 +1,5 @@
 """The caller of one system, which also starts its servers. Arguments: ``MODULE CLASS``."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The service as workflows of DBOS, which run in the caller's process."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 

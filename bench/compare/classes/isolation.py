@@ -1,7 +1,5 @@
 """A network namespace that has only loopback. Restate needs one, because it looks for updates."""
 
-from __future__ import annotations
-
 import os
 import socket
 

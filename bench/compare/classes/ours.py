@@ -1,7 +1,5 @@
 """Three members with default settings. The caller uses a follower."""
 
-from __future__ import annotations
-
 import sys
 
 from bench.compare.classes import ours_service

@@ -4,8 +4,6 @@ The outbox table's worker is a task of the caller, which wakes it. ``NOTIFY`` wo
 because the transactions that use it commit one at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import asyncpg

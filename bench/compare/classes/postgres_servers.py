@@ -1,7 +1,5 @@
 """A PostgreSQL primary with two synchronous standbys, which DBOS uses too."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """Three Restate nodes, and one process of the service. The caller uses a node's HTTP ingress."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Gives each installed system a turn in a new process, so only one system runs at a time."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The interface of a measured system, and the processes of its turn."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

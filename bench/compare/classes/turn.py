@@ -1,7 +1,5 @@
 """The measurements of one running system, and the verification of its balances."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

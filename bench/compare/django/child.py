@@ -3,8 +3,6 @@
 Without a management command it is a web process, which executes the parent's commands.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

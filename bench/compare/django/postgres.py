@@ -1,7 +1,5 @@
 """Runs a PostgreSQL server on loopback, with its default settings: each commit is synced."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The views and the task of the measured project. Importing this module needs Django's settings."""
 
-from __future__ import annotations
-
 import fcntl
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The measurements of the comparison. Each one yields rows, with a sample for each."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import defaultdict

@@ -4,8 +4,6 @@ Each class takes the addresses of the members, the preferred one first, and the 
 certificates. Its objects are async context managers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path

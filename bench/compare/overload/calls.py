@@ -1,7 +1,5 @@
 """The record of the clients' calls, and the rates that follow from it."""
 
-from __future__ import annotations
-
 import msgspec
 
 WINDOW_SECONDS = 2

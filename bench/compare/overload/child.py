@@ -1,7 +1,5 @@
 """The process of all clients. Each public method of ``Crowd`` is a command."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Starts, limits and disturbs the members of one system."""
 
-from __future__ import annotations
-
 import signal
 import time
 from contextlib import ExitStack

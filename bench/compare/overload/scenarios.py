@@ -1,7 +1,5 @@
 """The measurements of the comparison."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable

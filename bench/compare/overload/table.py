@@ -1,7 +1,5 @@
 """The table of the comparison."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from rich.table import Table

@@ -1,7 +1,5 @@
 """A CPU limit like that of a container, which needs neither root nor a cgroup."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

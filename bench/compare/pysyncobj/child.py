@@ -4,8 +4,6 @@ The load runs in PySyncObj's own thread: each command's callback submits the nex
 fastest interface, because it needs no thread switch.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

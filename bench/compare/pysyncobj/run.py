@@ -1,7 +1,5 @@
 """Measures PySyncObj with the same workload as the engine."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator

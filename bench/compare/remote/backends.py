@@ -4,8 +4,6 @@ Each class takes the addresses of the servers, the preferred one first, and the 
 certificates, which is empty without TLS.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import cached_property

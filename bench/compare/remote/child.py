@@ -1,7 +1,5 @@
 """A client process. Each public method of ``Client`` is a command."""
 
-from __future__ import annotations
-
 import random
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Starts the three servers and the clients of each variant."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Sequence

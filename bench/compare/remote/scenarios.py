@@ -1,7 +1,5 @@
 """The measurements of the comparison."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from contextlib import ExitStack

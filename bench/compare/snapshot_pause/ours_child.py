@@ -1,7 +1,5 @@
 """One member with a ``Machine``. Its arguments are ``PARENT SYSTEM DIRECTORY INDEX ADDRESS...``."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Fills three processes of each system, and takes snapshots at the master while it makes calls."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

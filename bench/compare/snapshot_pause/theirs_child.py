@@ -1,7 +1,5 @@
 """One member of PySyncObj, which forks for its snapshots. It has the arguments of ours."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

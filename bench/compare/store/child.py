@@ -3,8 +3,6 @@
 Times are from ``time.monotonic``, which is the same clock in all processes of a host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

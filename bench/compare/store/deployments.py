@@ -1,7 +1,5 @@
 """Starts the members and the application processes of each variant."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The measurements of the comparison. Each one also checks the results that it gets."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The ratios of the comparison, and their table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from rich.table import Table

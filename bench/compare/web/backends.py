@@ -1,7 +1,5 @@
 """The operations of a web application, on the store and on Redis."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

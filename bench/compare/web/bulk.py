@@ -1,7 +1,5 @@
 """Enqueues many jobs with one call. Each function returns the seconds, and removes its jobs."""
 
-from __future__ import annotations
-
 from time import monotonic
 
 from bench.compare.web.backends import VALUE, RedisBackend, StoreBackend

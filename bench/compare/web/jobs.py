@@ -1,7 +1,5 @@
 """The job queues of the comparison. Each consumer runs until it receives ``STOP``."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The measurements of the comparison. Each one also checks the results that it gets."""
 
-from __future__ import annotations
-
 import random
 import signal
 import time

@@ -1,7 +1,5 @@
 """The child process of ``atomic``. Its argument is ``plain`` or ``atomic``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

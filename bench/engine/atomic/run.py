@@ -5,8 +5,6 @@
 * ``member``: the transfers that 64 callers complete through one member.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from bench.support.figures import Figures

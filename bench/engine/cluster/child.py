@@ -1,7 +1,5 @@
 """One member of a clusterconsensus cluster, as a child process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

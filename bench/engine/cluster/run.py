@@ -1,7 +1,5 @@
 """Measures the engine: three member processes with a minimal state machine and synced writes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

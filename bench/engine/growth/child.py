@@ -1,7 +1,5 @@
 """The child process of ``growth``: a single member that measures its CPU time per change."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -4,8 +4,6 @@ The cost is CPU time, which is comparable even on a busy machine. For large chan
 measures the bytes that followers send per applied byte, which is 1 without retransmissions.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

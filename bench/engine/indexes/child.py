@@ -1,7 +1,5 @@
 """The child process of ``indexes``. Its arguments are the number of rows, and one of ``KINDS``."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -8,8 +8,6 @@ SQLite runs in memory, and needs no ``apply``. Each figure is CPU time.
 * ``memory``: the size of both indexes for each row.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from bench.support.figures import Figures

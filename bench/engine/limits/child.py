@@ -1,7 +1,5 @@
 """The child process of ``limits``: minimal implementations of each measured operation."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import selectors

@@ -1,7 +1,5 @@
 """Measures this machine's disk, network and event loop, as references for the other figures."""
 
-from __future__ import annotations
-
 import os
 import statistics
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The child process of ``many``, which runs one member of every cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -5,8 +5,6 @@ spread over the processes, then gathered in one, as happens after restarts. Fina
 killed, and every cluster must acknowledge a write again.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from types import TracebackType

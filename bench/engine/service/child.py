@@ -3,8 +3,6 @@
 Arguments: ``member NAME CLASS DIRECTORY MEMBERS ADMIN_ADDRESS``, or ``client ADMIN_ADDRESS``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

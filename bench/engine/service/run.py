@@ -4,8 +4,6 @@ Each cluster has three processes. The calls and the watches are all at the maste
 is the master's. The variants take turns, and each figure is the median of its turns.
 """
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 import time

@@ -4,8 +4,6 @@ Arguments: ``member CERTIFICATES NAME DIRECTORY MEMBERS ADDRESS``, or
 ``client CERTIFICATES ADDRESS``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

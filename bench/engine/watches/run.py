@@ -4,8 +4,6 @@ Each variant has a new cluster. Calls, local watches and one client's watches ar
 A result's lateness counts from the start of the oldest call that its watch had not seen.
 """
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 import time

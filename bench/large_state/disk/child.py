@@ -1,7 +1,5 @@
 """One member of the stage ``disk``. Its arguments are ``PARENT DIRECTORY ID ADDRESS``."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -4,8 +4,6 @@ It is the only member of its cluster. It has one snapshot and a short log, which
 for a rebuild. All times are wall times, and a start includes that of the interpreter.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The member of the stage ``disk_crash``. Its arguments are ``PARENT DIRECTORY ADDRESS``."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -5,8 +5,6 @@ stopped cleanly, and later made to rebuild its file. The CPU time of a start end
 first read, and does not include the start of the interpreter.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from pathlib import Path

@@ -6,8 +6,6 @@ started again. Each scenario ends when all members serve reads. A stop lasts unt
 ended. All times are wall-clock times.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -3,8 +3,6 @@
 Its arguments are ``PARENT DIRECTORY ID ADDRESS RELEASE``. It stops cleanly when its input closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

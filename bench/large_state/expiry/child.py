@@ -1,7 +1,5 @@
 """The child process of ``expiry``: a store member, whose public methods are the commands."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable

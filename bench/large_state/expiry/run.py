@@ -8,8 +8,6 @@ Writes are timed without a snapshot and during one. A snapshot delays them more 
 master does, and it is chance whether the filling leaves one running or nearly due.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The child process of ``large``: one member with a ``Machine`` of orders."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import logging

@@ -9,8 +9,6 @@
 Each figure is given in elapsed time and in the process's CPU time, which other load affects less.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from pathlib import Path

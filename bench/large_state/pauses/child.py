@@ -3,8 +3,6 @@
 It also runs on the source of the baseline release. The probe's public methods are the commands.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -7,8 +7,6 @@ The client is always of this version.
 Blocks are in CPU time; ``child.py`` defines them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

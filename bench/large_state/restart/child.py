@@ -1,7 +1,5 @@
 """The child process of ``restart``: a one-member store that reports how long each command takes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

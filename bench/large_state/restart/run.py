@@ -4,8 +4,6 @@ Each store runs with the default settings, and then with snapshots that are trig
 the log alone. That shows what ``snapshot_replay_seconds`` gains, and what it costs in throughput.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from bench.support.figures import Figures

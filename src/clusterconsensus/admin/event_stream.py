@@ -9,8 +9,6 @@
 One stream covers the whole cluster, because ``relay`` forwards the other members' events.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ An operator who opens the page during an incident needs to see how it began. The
 therefore samples continuously and keeps the last minutes. A sample only copies some counters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

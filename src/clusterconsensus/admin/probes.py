@@ -7,8 +7,6 @@
   ``TOGETHER_SECONDS`` share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A browser thus needs only one host, and the other members are contacted only whi
 connected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

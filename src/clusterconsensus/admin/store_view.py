@@ -1,7 +1,5 @@
 """The route ``/store/<section>``: one page of a store's locks, queues and so on, as JSON."""
 
-from __future__ import annotations
-
 from typing import Literal
 from urllib.parse import parse_qsl
 

@@ -3,8 +3,6 @@
 Names and values are for display: they are escaped and shortened. Times are Unix seconds.
 """
 
-from __future__ import annotations
-
 import codecs
 from typing import Any, Generic, Protocol, TypeVar
 

@@ -1,7 +1,5 @@
 """The permission that each call needs."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 from enum import StrEnum
 from typing import Any

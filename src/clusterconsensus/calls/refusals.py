@@ -4,8 +4,6 @@ The receiver looks the names up among the subclasses of ``Refusal`` that it has 
 only what its own program has imported lazily, and runs no constructor.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from importlib import import_module

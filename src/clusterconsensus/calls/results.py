@@ -1,7 +1,5 @@
 """The results and failures of calls, and the conversion between a failure and an error."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

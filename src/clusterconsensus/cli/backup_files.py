@@ -5,8 +5,6 @@ through a temporary file. Input is verified as it arrives, so that a stream that
 fill the disk.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """Waiting for a member to catch up, with a display of its progress."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 

@@ -1,7 +1,5 @@
 """The state of a running cluster, assembled from its admin event stream."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Terminal size detection and sparklines."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable

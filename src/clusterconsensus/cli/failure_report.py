@@ -1,7 +1,5 @@
 """Text report of a simulated run: its fault plan, the violation, and how to reproduce it."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import textwrap

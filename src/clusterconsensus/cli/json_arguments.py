@@ -4,8 +4,6 @@ An argument is JSON, or else a string. Text that was probably meant as something
 because a method with a string parameter would accept it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

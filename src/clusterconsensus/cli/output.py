@@ -1,7 +1,5 @@
 """Machine-readable output."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 import msgspec

@@ -4,8 +4,6 @@ The bar needs ``rich``. The caller's thread draws it, because a background threa
 simulation that runs in this process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

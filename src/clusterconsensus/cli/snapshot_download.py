@@ -1,7 +1,5 @@
 """Downloads a snapshot from a running member, for ``snapshot save``."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

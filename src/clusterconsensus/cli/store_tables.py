@@ -1,7 +1,5 @@
 """Tables that describe the locks, queues, schedules and leases of a store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 

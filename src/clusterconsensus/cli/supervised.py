@@ -1,7 +1,5 @@
 """Runs a command for as long as a lease is valid; the parent's side of ``supervisor``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

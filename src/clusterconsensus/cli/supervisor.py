@@ -11,8 +11,6 @@ tree by ancestry; on Linux it adopts orphans, so no descendant can escape.
 This file runs as a script and imports no other package, to start quickly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """The I/O interface of a client. ``client.http`` implements it, and so does the simulator."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol, runtime_checkable
 

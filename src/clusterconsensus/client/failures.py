@@ -1,7 +1,5 @@
 """Classifies the failures of attempts, and selects those that a call reports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from clusterconsensus.client.attempts import TIMED_OUT

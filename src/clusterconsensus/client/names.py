@@ -9,8 +9,6 @@ up to one of each family, which are dialed like those of any name. A name with n
 such as ``localhost``, is not replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import math

@@ -9,8 +9,6 @@ few *lanes*, of which the later ones hold only briefly, so that one soon becomes
 takes over the watches of briefer ones, which leaves an idle client with few and long polls.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from contextvars import Context

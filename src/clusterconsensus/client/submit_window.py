@@ -4,8 +4,6 @@ Any thread may take or return a number. There is no lock, because a signal handl
 make another call, at any point.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import deque

@@ -1,7 +1,5 @@
 """``deque``, ``Counter``, ``OrderedDict`` and ``defaultdict``, which travel as lists and dicts."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from types import GenericAlias

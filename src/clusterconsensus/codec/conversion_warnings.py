@@ -1,7 +1,5 @@
 """Warns when a value is decoded as a different type than it was encoded from."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from datetime import datetime

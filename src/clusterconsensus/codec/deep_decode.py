@@ -5,8 +5,6 @@ Such changes are rejected now, but the log of an earlier version may contain the
 applied. This module parses only lists and maps, and leaves the rest to msgspec.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -5,8 +5,6 @@ Members compare results and signatures with earlier versions of the library (R9)
 level 5 and the defaults in a signature must keep failing in the same way.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

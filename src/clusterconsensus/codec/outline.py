@@ -1,7 +1,5 @@
 """Divides a large MessagePack value into pieces that can be decoded one by one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Equality cannot do that, because NaN, a time in a repeated hour and a converted 
 their counterparts. Members are grouped by a summary of their content instead, in linear time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterator, Mapping, Set
 from enum import Enum
 from itertools import chain, repeat

@@ -3,8 +3,6 @@
 They examine all records of one type together, which is many times as fast as ``round_trip``.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, time
 from enum import Enum
 from itertools import chain, compress

@@ -1,7 +1,5 @@
 """Decides whether a scalar has kept its value after encoding and decoding."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, time, timedelta
 from numbers import Number
 from typing import Any

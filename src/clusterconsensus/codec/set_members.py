@@ -4,8 +4,6 @@ A member has no index, so only its content can identify it. That content is comp
 that both versions of a class have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TypeVar
 

@@ -5,8 +5,6 @@ model therefore counts them all as set, and ``exclude_unset`` would turn a patch
 The sender passes the result of ``find_unset`` beside the value, and the reader ``restore_unset``.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import zlib

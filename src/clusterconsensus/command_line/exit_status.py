@@ -1,7 +1,5 @@
 """Exit statuses that commands share, and how errors map to them."""
 
-from __future__ import annotations
-
 import sys
 
 from clusterconsensus.errors import (

@@ -1,7 +1,5 @@
 """Parsers of option values. Each raises a ``ValueError`` that explains what the text must be."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -10,8 +10,6 @@ full ones. If nobody joins a waiting batch, its callers probably wait for each o
 lock do.
 """
 
-from __future__ import annotations
-
 import math
 
 FULL_GROUPS = 16

@@ -9,8 +9,6 @@ writer. The master then holds the notice back, and sends it only if no batch com
 take turns, as the waiters of a lock do, are no burst: the next one may be waiting for the notice.
 """
 
-from __future__ import annotations
-
 import math
 
 HOLD_SECONDS = 0.003

@@ -8,8 +8,6 @@ Followers that are quarantined or repaired at different times may report no comm
 their agreement cannot be seen. Repeated dissents then count instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

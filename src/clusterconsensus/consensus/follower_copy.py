@@ -1,7 +1,5 @@
 """The master's record of one follower's copy of the state, and of its comparisons (V3)."""
 
-from __future__ import annotations
-
 import math
 
 from clusterconsensus.consensus.dissent import Dissent

@@ -1,7 +1,5 @@
 """The first entry of a cluster's log (I1, I6)."""
 
-from __future__ import annotations
-
 from clusterconsensus.consensus.events import Bootstrap
 from clusterconsensus.consensus.log import encode_configuration
 from clusterconsensus.consensus.types import (

@@ -10,8 +10,6 @@ Without this rule, a two-voter cluster with one corrupt member could never elect
 other member restarted, because every majority needs both.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from clusterconsensus.consensus.types import Entry, Position

@@ -8,8 +8,6 @@ No step adds or removes more than one vote (M2). A replacement removes the old m
 successor in one entry, but as a learner.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ Two majorities of one voter set share a member, and so do majorities of two sets
 member: all of the protocol's safety rests on this, and on nothing cleverer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import TypeVar
 

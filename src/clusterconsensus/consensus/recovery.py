@@ -22,8 +22,6 @@ Source: Alagappan et al., *Protocol-Aware Recovery for Consensus-Based Storage*,
 et al., *Recovering Shared Objects Without Stable Storage*, DISC 2017, on what goes wrong otherwise.
 """
 
-from __future__ import annotations
-
 import math
 
 from clusterconsensus.consensus.acceptor import Acceptor

@@ -5,8 +5,6 @@ keeps replicating to it until it has the entry and has acknowledged a round sent
 or until a timeout. This is best effort: otherwise the member finds out when it probes its peers.
 """
 
-from __future__ import annotations
-
 import math
 
 from clusterconsensus.consensus.master import Master

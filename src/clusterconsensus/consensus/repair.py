@@ -5,8 +5,6 @@ applied or saved, so installing it never moves the follower backwards (I-6). It 
 as it is in the master's memory now, which an older file may not. ``catchup`` sends the snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from clusterconsensus.consensus.catchup import SnapshotSender

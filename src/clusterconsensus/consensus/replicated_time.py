@@ -12,8 +12,6 @@ Followers advance it too, from the latest timestamp in their log. Time therefore
 masters change too quickly to write anything.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 SLOWEST_TIME = 0.9

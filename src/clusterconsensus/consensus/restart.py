@@ -4,8 +4,6 @@ All entries known to be committed are applied first. Later entries stay in the l
 master decides whether they are committed (W7).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -5,8 +5,6 @@ likely cause is the host, such as a full volume. That member is then *suspect*: 
 master, because callers receive the master's results.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

@@ -9,8 +9,6 @@ RESTORE entry therefore holds a *floor*, and all later tokens and values of ``Co
 above it. The log's own sequences stay contiguous.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from clusterconsensus.feature_levels import COUNTER_LEVEL

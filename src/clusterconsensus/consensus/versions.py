@@ -4,8 +4,6 @@ Each member reports the newest version that its state machine supports. Once all
 newer one, the master logs the lowest. Every member switches at that entry, so no copy differs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from clusterconsensus.consensus.messages import Build, Condition

@@ -4,8 +4,6 @@ A member sends its wall clock with each promise and acknowledgement. The receive
 reading by its own monotonic clock, so a reading is too low by the time that it spent in transit.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Sequence
 

@@ -4,8 +4,6 @@ A problem that leaves the cache usable is only a warning, because an error stops
 the worker. No message quotes ``LOCATION``, which may hold a password.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

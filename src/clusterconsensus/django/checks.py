@@ -1,7 +1,5 @@
 """The system check of ``CACHES`` and sessions. It reads only settings, so it starts no member."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from django.conf import settings

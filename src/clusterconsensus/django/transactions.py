@@ -6,8 +6,6 @@ Django drops the callbacks of a transaction or savepoint that is rolled back, so
 never runs. An ``alias`` in this module names a backend in ``TASKS``, not a database.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The permissions of a client, from the DNS names or the common name of its certificate."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

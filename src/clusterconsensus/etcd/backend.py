@@ -1,7 +1,5 @@
 """The services' shared backend: the store, the member's identity, and etcd's rules for waiting."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Limits on the memory and the event loop time that clients of the etcd port can occupy."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import OrderedDict

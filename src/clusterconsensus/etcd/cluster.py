@@ -1,7 +1,5 @@
 """etcd's Cluster service: the member list and membership changes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from clusterconsensus.etcd.backend import Backend, number_of

@@ -4,8 +4,6 @@ They use etcd's key layout and the store's wait queue, so they exclude clients t
 client-side recipes, and the store's own locks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator

@@ -1,7 +1,5 @@
 """The lifecycle of a call, shared by gRPC and JSON: permissions, deadline, budget, cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """etcd's errors. Clients recognise them by their code and their exact text."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from clusterconsensus import errors

@@ -1,7 +1,5 @@
 """``EtcdFront``: the port on which a member serves etcd's v3 API."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress

@@ -4,8 +4,6 @@ The body of a streaming call may hold several documents. A streamed response has
 HTTP chunk, because some clients parse each chunk separately.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Iterator
 from http import HTTPStatus

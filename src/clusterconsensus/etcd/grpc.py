@@ -1,7 +1,5 @@
 """Calls over gRPC: length-prefixed messages on an HTTP/2 stream, and a status in its trailers."""
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from contextlib import aclosing

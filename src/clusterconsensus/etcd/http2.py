@@ -5,8 +5,6 @@ decoded blocks are cached until the table changes. Sent headers never enter a cl
 block is encoded once and is valid on every connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum

@@ -5,8 +5,6 @@ cannot do both: when it skips unknown fields it also skips misspelt enum names, 
 invalid characters of base64.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """etcd's KV service."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from clusterconsensus.etcd import translate

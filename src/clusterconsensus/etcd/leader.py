@@ -1,7 +1,5 @@
 """Ends calls that have waited too long for a leader."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

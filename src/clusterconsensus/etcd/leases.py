@@ -4,8 +4,6 @@ Unlike in etcd, a renewal goes through the log and succeeds only if the lease is
 applied. A frozen or partitioned master therefore renews nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator

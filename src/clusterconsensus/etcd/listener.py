@@ -1,7 +1,5 @@
 """One port for gRPC and JSON, as in etcd: the first bytes of a connection select the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping

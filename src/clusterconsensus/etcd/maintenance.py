@@ -1,7 +1,5 @@
 """etcd's Maintenance service, and the two Auth calls that report that Auth is not enabled."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """The table of all calls, shared by gRPC and JSON: paths, request type, handler and permissions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The paths that clients, load balancers and Prometheus poll, and the gRPC health service."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -4,8 +4,6 @@ A result only refers to the store's immutable entries. Encoding copies them, so 
 unencoded until there is memory for it, and never blocks the event loop for longer than one slice.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 

@@ -1,7 +1,5 @@
 """Converts etcd's KV requests into store operations, and their results into responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

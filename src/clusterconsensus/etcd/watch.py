@@ -5,8 +5,6 @@ client is ready for them. A progress notification therefore cannot overtake an e
 backlog of a slow client stays in the store's history.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterator, Sequence

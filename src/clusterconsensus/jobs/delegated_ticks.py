@@ -5,8 +5,6 @@ keeps one record for each schedule, with its latest tick and an outcome. Here th
 as a task, so the schedule's job reports "enqueued", and the task "done" or "failed".
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The executor of a queue of an async store that has both async and blocking functions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -10,8 +10,6 @@ other entries without counting their tries, and runs the other ticks again. If s
 to blame, each is a *suspect*. With ``--processes``, a process has only one job, which has failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

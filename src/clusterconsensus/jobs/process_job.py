@@ -10,8 +10,6 @@ The process leaves the claim as it is, and exits. Another process ends the claim
 descendants have ended, so the retry cannot run beside them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

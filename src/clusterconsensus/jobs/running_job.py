@@ -5,8 +5,6 @@ still runs ``HANG_SECONDS`` after its limit. Under ``clusterconsensus worker``, 
 the state of each job to the parent process, which can kill and replace this one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -13,8 +13,6 @@ The compiler copies a guard's code, with its line numbers, to each normal end of
 guard protects neither these copies, nor some instructions inside the block that cannot fail.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import itertools

@@ -9,8 +9,6 @@ member logs it with its first calls of a method. Tables are compared within one 
 where a renamed type can be recognized.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum

@@ -1,7 +1,5 @@
 """Describes participant events in text for operators."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

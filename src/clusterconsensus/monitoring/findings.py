@@ -1,7 +1,5 @@
 """The form of a problem that ``health`` finds. Commands use it without the code of a member."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Metrics of a store's work queues, with a bounded number of label values and a bounded cost."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

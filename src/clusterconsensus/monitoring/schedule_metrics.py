@@ -1,7 +1,5 @@
 """Metrics of a store's schedules, bounded like those of its queues."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

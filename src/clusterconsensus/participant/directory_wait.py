@@ -1,7 +1,5 @@
 """Waiting for a directory that another process still holds, as during a web server's reload."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -12,8 +12,6 @@ to be discarded. A plain ``Participant`` has no tracing overhead. Needs
 ``pip install 'clusterconsensus[otel]'``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Concatenate, Literal, TypeVar, overload

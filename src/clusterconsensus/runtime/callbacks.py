@@ -1,7 +1,5 @@
 """Runs the callbacks of an event handler one after another, whether or not they are async."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -1,7 +1,5 @@
 """Validation and encoding of changes before they are submitted."""
 
-from __future__ import annotations
-
 import asyncio
 import reprlib
 from collections.abc import Callable, Sequence

@@ -14,8 +14,6 @@ The same timer returns free memory to the system. glibc's ``malloc`` shrinks a h
 so the gaps that each snapshot's copies leave would otherwise stay resident.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -8,8 +8,6 @@ That is enough to compute the same rolling checksum (R9) as a member that kept t
 the request is repeated. So members need not agree on which results they drop.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The event loop of a process that runs nothing but a member."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

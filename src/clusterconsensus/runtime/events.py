@@ -1,7 +1,5 @@
 """Delivery of events to the application's event handler and to ``events()`` streams."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -6,8 +6,6 @@ journal treats like any crash. The thread starts early, because a process that h
 cannot start one.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """Measures the memory of this process."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import re

@@ -1,7 +1,5 @@
 """The creation of a cluster by ``init_master`` (I1)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import BinaryIO

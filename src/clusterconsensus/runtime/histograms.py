@@ -5,8 +5,6 @@ change. Reading it copies the counts into a ``Distribution``. Counts only grow, 
 between any two readings describes the interval between them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 

@@ -12,8 +12,6 @@ A small initial state is not installed into an object that equals it already, be
 ``install`` cannot read the snapshot of an empty state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -8,8 +8,6 @@ Small writes are encoded in the event loop, and a thread only writes and syncs t
 and preallocates the next segment in steps so that no write waits for the entire allocation.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

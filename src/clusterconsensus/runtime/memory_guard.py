@@ -10,8 +10,6 @@ GIL. No thread can end the process then, so under such a limit the guard keeps p
 of the kernel. The timer counts CPU time, which a frozen process or a slow disk does not use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

@@ -8,8 +8,6 @@ A list may gain a tracked item meanwhile. That is safe: a collection keeps every
 an untracked one refers.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Generator
 from functools import partial

@@ -1,7 +1,5 @@
 """Assembly of a ``Status`` from the components of a member."""
 
-from __future__ import annotations
-
 import math
 from itertools import takewhile
 

@@ -5,8 +5,6 @@ submitter receives. Session tables, snapshots and checksums never hold it. It is
 frame alive.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import traceback

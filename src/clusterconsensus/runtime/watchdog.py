@@ -5,8 +5,6 @@ the state is in use. It counts its own waits instead of reading a clock, so the 
 process was suspended does not count.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import traceback

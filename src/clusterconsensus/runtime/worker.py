@@ -1,7 +1,5 @@
 """Workers for blocking calls. Production uses threads; simulators supply their own."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

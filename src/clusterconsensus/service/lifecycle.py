@@ -1,7 +1,5 @@
 """Starts and stops the listeners of ``Participant.from_env`` together with their member."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -18,8 +18,6 @@ injection), ``runner`` (running and shrinking seeds), ``report`` (trace, recordi
 itself are in ``verification``.
 """
 
-from __future__ import annotations
-
 from clusterconsensus.simulation.checkers.history import History, Operation
 from clusterconsensus.simulation.checkers.invariants import BrokenError
 from clusterconsensus.simulation.cluster import Cluster, LivenessError

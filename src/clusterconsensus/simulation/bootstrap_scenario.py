@@ -7,8 +7,6 @@ and the wiped member must be able to rejoin. Finally all members move to new add
 one at a time, and must find each other through a new list (I5).
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

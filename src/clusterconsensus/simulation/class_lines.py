@@ -4,8 +4,6 @@ A simulated member wraps its state, so it has no typed calls. Here a *packed* ca
 a workload's JSON, and the number of its operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any

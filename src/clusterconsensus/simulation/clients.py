@@ -9,8 +9,6 @@ Some clients call a machine's participant directly, like an embedding program. E
 the real ``Client`` (see ``external_clients``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable

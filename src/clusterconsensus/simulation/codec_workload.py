@@ -5,8 +5,6 @@
 iteration order depends on how a member built it (R8).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone

@@ -1,7 +1,5 @@
 """Real temporary directories for a ``DiskState``, whose own file operations cannot be simulated."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -4,8 +4,6 @@ It passes each effect to the invariant checker and the recorder, counts rare pat
 fault injector's hooks.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol

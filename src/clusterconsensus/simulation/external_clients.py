@@ -5,8 +5,6 @@ connection ends with the process at its other end. Like TCP, it silently holds d
 partition and delivers it afterwards, possibly when the client has long stopped waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing

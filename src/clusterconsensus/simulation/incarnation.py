@@ -3,8 +3,6 @@
 A machine outlives its incarnations: after its disk is wiped, it runs a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from clusterconsensus.consensus.replica import Replica

@@ -1,7 +1,5 @@
 """Lines between a client and its members, on the simulated network."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Prepares the calls of a workload as a member would."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -12,8 +12,6 @@ stopped members, add them again with empty disks, and repeat requests.
 other random changes in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random

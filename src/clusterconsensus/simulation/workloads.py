@@ -4,8 +4,6 @@ A built-in workload also has a sequential specification (``models``). A user's w
 members are compared with a fresh instance that applies the committed changes in order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Protocol

@@ -17,8 +17,6 @@ path. Changing the working directory, switching a symlink, mounting over the dir
 then has no effect.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -3,8 +3,6 @@
 The child must not write to the parent's files, or keep a lock alive after the parent exits.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Protocol
 from weakref import WeakSet

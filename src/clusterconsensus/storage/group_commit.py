@@ -5,8 +5,6 @@ effects. Encoding takes the end of the journal (``JournalTail``) and the batches
 bytes of each write with the resulting tail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 

@@ -17,8 +17,6 @@ rejects a journal without an identity, so the directory cannot be started by mis
 file back undoes this.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

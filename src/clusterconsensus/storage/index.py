@@ -17,8 +17,6 @@ stored as runs, so memory grows with the number of masters, not entries.
 names a preceding entry that is still part of the log.
 """
 
-from __future__ import annotations
-
 import threading
 from array import array
 from bisect import bisect_left, bisect_right

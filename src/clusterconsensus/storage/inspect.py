@@ -8,8 +8,6 @@ A directory in use can be inspected too. The report then reflects one moment, an
 looks like a torn write.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

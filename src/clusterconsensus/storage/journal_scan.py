@@ -27,8 +27,6 @@ START whose entry is part of it, or after the next BASE. Compaction ensures that
 it removes anything.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from clusterconsensus.consensus.types import ZERO, Ballot, Entry, EntryKind, Position

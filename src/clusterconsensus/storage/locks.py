@@ -4,8 +4,6 @@ A holder is found by testing the lock instead of trusting the recorded process i
 and differ between containers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -8,8 +8,6 @@ entry is therefore held back until there is *proof* that it is committed: a late
 index, or a snapshot or a checkpoint of that very entry or of a later one in the same log (I-3).
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -36,8 +36,6 @@ removed once a snapshot covers them. Each TRAILER repeats the promise, so that e
 cannot make the member forget it.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from functools import lru_cache

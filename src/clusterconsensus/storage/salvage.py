@@ -19,8 +19,6 @@ log reaches an entry of the master's own ballot (R5), and a log that ends at lea
 everything committed earlier (E5).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 

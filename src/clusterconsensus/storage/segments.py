@@ -17,8 +17,6 @@ matches the checksum chain, and the next segment's START continues that chain; b
 batch are then padding. The header is checked too, because otherwise only a restart would read it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

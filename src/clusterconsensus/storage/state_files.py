@@ -5,8 +5,6 @@ lists, syncs and deletes them, and never follows a symbolic link. All calls bloc
 ``OSError``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

@@ -8,8 +8,6 @@ Members do not run on Windows, which lacks these calls. Clients do, so the modul
 there.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

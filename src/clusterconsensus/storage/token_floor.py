@@ -6,8 +6,6 @@ cluster that averages fewer than a million changes per second never overtakes it
 can represent it exactly until the year 2255.
 """
 
-from __future__ import annotations
-
 import time
 
 import msgspec

@@ -1,7 +1,5 @@
 """Support of ``async with`` for watches."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import Self
 

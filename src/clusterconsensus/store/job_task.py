@@ -1,7 +1,5 @@
 """The asyncio task of one job, which acts for the task of its loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from contextvars import Context

@@ -1,7 +1,5 @@
 """Stores whose member runs in the calling process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ A ``dict`` rehashes all its entries when it is full, also after as many insertio
 A table therefore starts as a ``dict``, which is fastest, and is divided once it is large.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, MutableMapping
 from itertools import chain
 from typing import TypeAlias, TypeVar

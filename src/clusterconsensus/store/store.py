@@ -1,7 +1,5 @@
 """``Store``: creates a local store, a shared store or a client, as its arguments select."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager

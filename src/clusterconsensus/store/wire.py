@@ -5,8 +5,6 @@ many frames, so that neither side blocks its event loop. Requests are JSON, apar
 large values; see ``transport.attachments``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count

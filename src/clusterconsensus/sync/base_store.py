@@ -1,7 +1,5 @@
 """The base class of the blocking stores."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Runs an async service next to a blocking participant or store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from typing import Any, Protocol, TypeVar

@@ -5,8 +5,6 @@ calls posted before the loop drains the queue join that batch. A call therefore 
 sleep and the loop one task, and the loop wakes once per batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import os

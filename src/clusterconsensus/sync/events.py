@@ -1,7 +1,5 @@
 """A participant's events, readable from any thread."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Any, Self

@@ -4,8 +4,6 @@ The children of ``multiprocessing`` and Celery end with ``os._exit``. uvicorn en
 by raising the signal again, with the default action.
 """
 
-from __future__ import annotations
-
 import atexit
 import multiprocessing
 import multiprocessing.util

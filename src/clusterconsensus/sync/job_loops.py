@@ -1,7 +1,5 @@
 """Starts and stops the loops of queues and schedules from threads, and drains them at exit."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import importlib

@@ -1,7 +1,5 @@
 """Leases for threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Self
 

@@ -3,8 +3,6 @@
 The usual handler for loguru attributes a record to the function that has called ``logging``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys

@@ -1,7 +1,5 @@
 """The mirror of a map, for threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 from typing import Any, Self, TypeVar

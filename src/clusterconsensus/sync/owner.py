@@ -9,8 +9,6 @@ Released programs depend on these rules about frames, so they stay, but they are
 A block's view and the result of ``holding`` need none of them: answer a new case with those.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading

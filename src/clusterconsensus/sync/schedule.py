@@ -1,7 +1,5 @@
 """Schedules for threads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager
 

@@ -1,7 +1,5 @@
 """Async iterators as blocking iterators."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

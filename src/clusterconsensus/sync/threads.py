@@ -5,8 +5,6 @@ computes would delay lease renewals, and every other greenlet would see a runnin
 which Django refuses database queries. Callers wait cooperatively, so other greenlets keep running.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import threading

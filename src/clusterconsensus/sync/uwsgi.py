@@ -5,8 +5,6 @@ lock meanwhile, so a worker can inherit that lock from a thread that it does not
 thread may therefore run in the process that loads the application before the fork.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import weakref

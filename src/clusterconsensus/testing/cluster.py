@@ -1,7 +1,5 @@
 """An end-to-end failover test of a small cluster on the transport under test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -5,8 +5,6 @@ writes, synced or not. Power failures are tested only if you implement ``lose_po
 with a simulated disk or a virtual disk that reverts to its last sync.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

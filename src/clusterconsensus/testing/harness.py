@@ -3,8 +3,6 @@
 ``TransportSuite`` adds the checks to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

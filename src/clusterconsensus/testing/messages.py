@@ -4,8 +4,6 @@ The messages are unique and are valid protocol messages, so a transport may deco
 them (``transport.envelope``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Sequence

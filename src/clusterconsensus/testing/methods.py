@@ -1,7 +1,5 @@
 """Calls of a ``Machine``'s methods in a unit test, without a member."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from time import time as wall_seconds

@@ -4,8 +4,6 @@ The subprocess creates its transport from a pickled copy of the suite (``multipr
 replies to every message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Network faults for TCP-based transports: a corrupting proxy and a peer that never reads."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

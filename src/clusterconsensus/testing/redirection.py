@@ -4,8 +4,6 @@ The application may start and close its store meanwhile, as a lifespan does. Tha
 the test store, unless the test has opened it; a close then only stops the application's jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

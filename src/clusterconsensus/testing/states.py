@@ -3,8 +3,6 @@
 It wraps ``simulation.check_state`` and ``simulation.run`` as checks.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from inspect import getattr_static

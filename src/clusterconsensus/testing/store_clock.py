@@ -4,8 +4,6 @@ The member's wall clock and its lease clock jump. The clocks of holders, timeout
 not, so a jump costs the same whatever its length.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Container, Iterator

@@ -5,8 +5,6 @@ advice on failure. pytest collects subclasses whose names start with ``Test``; `
 suite without pytest and returns its findings.
 """
 
-from __future__ import annotations
-
 import unittest
 from collections.abc import Callable
 from inspect import cleandoc

@@ -7,8 +7,6 @@ states its requirement.
 See ``transport.base`` for the contract, and ``docs/reference/extending.md`` for how to write one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tracemalloc

@@ -4,8 +4,6 @@ JSON holds bytes as base64 text, which the member must scan, parse and decode. H
 empty string in the place of each large value, and MessagePack joins it with those values.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -5,8 +5,6 @@ member. It therefore reports only certificates that were due for renewal when it
 for about a day. Clients that are still connected present theirs again within two hours.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from operator import itemgetter

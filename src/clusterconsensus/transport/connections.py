@@ -7,8 +7,6 @@ Nothing runs before the first ``attach`` and nothing after the last ``detach``. 
 to the event loop that it is attached in and is not thread-safe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from abc import ABC, abstractmethod

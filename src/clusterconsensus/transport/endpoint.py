@@ -4,8 +4,6 @@ There is one ``Endpoint`` for each transport and running loop. Transports share 
 so any number of them live in one process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -9,8 +9,6 @@ it (JSON, protocol buffers) decodes it with ``opened``, and the receiving side r
 bytes with ``sealed``.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from clusterconsensus.consensus.messages import Message

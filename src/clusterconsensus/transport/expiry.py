@@ -1,7 +1,5 @@
 """Daily warnings before the local certificate or its certificate authority (CA) expires."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import weakref

@@ -1,7 +1,5 @@
 """The error for a missing optional dependency of the HTTP modules."""
 
-from __future__ import annotations
-
 
 def needs_extra(module: str, missing: ModuleNotFoundError) -> ModuleNotFoundError:
     """Return the error for a module that cannot be imported without the extra ``http``."""

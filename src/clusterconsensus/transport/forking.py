@@ -4,8 +4,6 @@ A child that outlives its parent, such as the worker of a process pool, would ke
 and keep open the connections whose end shows peers and clients that the parent is gone (E13).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from typing import Protocol

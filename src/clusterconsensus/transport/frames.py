@@ -19,8 +19,6 @@ messages; the listener answers with ``Welcome``, ``Refused`` and ``Accepted`` on
 raises only ``FrameError`` for any input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 from struct import Struct

@@ -26,8 +26,6 @@ cluster or the connection. Timeouts, unreachable networks and unknown names prov
 not reported. Neither is a failed TLS handshake, which shows that a process is running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

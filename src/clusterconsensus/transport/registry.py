@@ -4,8 +4,6 @@ Packages, including this one, register transports as entry points in the group
 ``clusterconsensus.transports``. A transport is imported only when it is requested.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from clusterconsensus.errors import TransportError

@@ -6,8 +6,6 @@ daemon thread. All event loops of a process share its result, which is kept even
 for it any more, and is used whenever a later lookup of that address fails or is slow.
 """
 
-from __future__ import annotations
-
 import _socket
 import _thread
 import asyncio

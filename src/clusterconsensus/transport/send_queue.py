@@ -9,8 +9,6 @@ and old messages would be rejected anyway. Stale messages to an unreachable peer
 same reason. Messages are never truncated.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container
 

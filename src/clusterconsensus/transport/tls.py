@@ -23,8 +23,6 @@ name check is not enough, because it ignores case and accepts wildcards. Close e
 within ``LONGEST_CONNECTION_SECONDS``.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import time

@@ -3,8 +3,6 @@
 A proxy whose member is down closes them in the same way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Lets a Unix socket have a path that is too long for a socket address."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable

@@ -5,8 +5,6 @@ obscurely after it took effect. Objects therefore record the loop they were open
 at the start of each call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

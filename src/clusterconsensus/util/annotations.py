@@ -4,8 +4,6 @@ Python evaluates an annotation at its first use. Until then a name may be undefi
 further down is. By then a method such as ``set`` may hide the type of that name.
 """
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import sys

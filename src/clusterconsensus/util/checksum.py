@@ -6,8 +6,6 @@ a CPU that was just idle, which would make heartbeats more expensive. Use ``smal
 that are known to be small.
 """
 
-from __future__ import annotations
-
 import zlib
 
 small_crc32 = zlib.crc32

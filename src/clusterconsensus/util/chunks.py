@@ -1,7 +1,5 @@
 """The lifetime of an iterable that ``State.snapshot`` or ``state_digest`` has returned."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Generator, Iterable, Iterator
 from inspect import GEN_CREATED, getgeneratorstate, isgenerator

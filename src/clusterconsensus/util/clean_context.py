@@ -4,8 +4,6 @@ A callback inherits the context variables of whatever scheduled it, and ``decima
 settings in one. They would thus differ between members, and between a call and its replay.
 """
 
-from __future__ import annotations
-
 import decimal
 import logging
 from contextvars import Context, copy_context

@@ -4,8 +4,6 @@ Error trackers such as Sentry install a task factory that reports each task that
 creator handles the error. So an expected error must reach the creator without ending the task.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from contextvars import Context

@@ -1,7 +1,5 @@
 """Reads the position of another thread, and pauses the garbage collector."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Awaits a coroutine in another context, without the cost and the suspension of a task."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Coroutine, Generator
 from contextvars import Context

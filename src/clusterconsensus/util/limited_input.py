@@ -1,7 +1,5 @@
 """Reading of files and streams that a user names, which may be huge or endless by mistake."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -4,8 +4,6 @@ A full garbage collection and the freeing of a container are single operations t
 the state is large. In whichever thread they run, they block the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import heapq

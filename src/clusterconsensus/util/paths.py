@@ -3,8 +3,6 @@
 A path is made absolute once, because a program may change its working directory at any time.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

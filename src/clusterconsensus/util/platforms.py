@@ -1,7 +1,5 @@
 """Detects Windows, which runs clients and tests, but no member on real files."""
 
-from __future__ import annotations
-
 import os
 
 from clusterconsensus.errors import UnsupportedError

@@ -5,8 +5,6 @@ character could control a terminal, and a bidirectional override could hide text
 characters are therefore replaced by Python escapes, and long text is truncated.
 """
 
-from __future__ import annotations
-
 MAX_CHARACTERS = 500
 LONGEST_ERROR = 10_000
 """Length limit for the library's own error messages, which may contain several long paths."""

@@ -1,7 +1,5 @@
 """Finds, adopts and ends the descendants of a process. It imports only the standard library."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

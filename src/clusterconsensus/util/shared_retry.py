@@ -1,7 +1,5 @@
 """Sharing of one retry among all callers that hold the same ``OutcomeUnknownError``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Waits for work that goes on when its caller is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TypeVar
 

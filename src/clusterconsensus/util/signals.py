@@ -4,8 +4,6 @@ A child would inherit the handlers, and the socket by which they wake the event 
 with which a ``multiprocessing.Pool`` ends its workers would then stop the program instead of them.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The binary file from which ``State.install`` reads a snapshot."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from typing import TYPE_CHECKING, BinaryIO

@@ -5,8 +5,6 @@ without a year, or the name of a foreign zone. ``datetime.fromisoformat`` would 
 reads ``10.30`` as ten o'clock, and differs between versions of Python.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Keeps expected errors out of reference cycles."""
 
-from __future__ import annotations
-
 
 class WithoutTraceback:
     """A block that errors of one class leave without their traceback and their context.

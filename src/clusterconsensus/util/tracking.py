@@ -4,8 +4,6 @@ An untracked container is still freed with its last reference, and keeps its ite
 cycle through it is never collected. Without ``ctypes`` nothing is hidden, and pauses are longer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeVar
 

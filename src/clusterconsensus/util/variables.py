@@ -4,8 +4,6 @@ systemd and container runtimes do not read such a file as a shell does: comments
 quotes and carriage returns, become part of a value.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

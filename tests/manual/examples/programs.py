@@ -1,7 +1,5 @@
 """Run example programs as real processes, and kill them when the test ends."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

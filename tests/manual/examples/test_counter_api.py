@@ -1,7 +1,5 @@
 """The FastAPI counter example, as real processes that replicate over the application's port."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

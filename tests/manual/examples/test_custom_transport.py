@@ -1,7 +1,5 @@
 """The custom transport example passes the transport conformance suite."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

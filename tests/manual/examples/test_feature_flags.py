@@ -1,7 +1,5 @@
 """The feature-flag service, as real processes."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

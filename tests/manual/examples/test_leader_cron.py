@@ -1,7 +1,5 @@
 """The example that runs scheduled jobs on the master, across a failover."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The replicated map example, over each transport that it supports."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

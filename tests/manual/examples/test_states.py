@@ -1,7 +1,5 @@
 """The examples' state machines pass the conformance suite, because users copy them."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

@@ -3,8 +3,6 @@
 The tests signal only their own child processes, and all children are dead when a test ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

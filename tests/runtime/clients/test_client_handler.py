@@ -1,7 +1,5 @@
 """The client handler, which serves the calls of external clients."""
 
-from __future__ import annotations
-
 import math
 from base64 import b64encode
 from pathlib import Path

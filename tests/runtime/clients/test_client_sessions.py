@@ -1,7 +1,5 @@
 """Sessions of external clients, on real participants."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ Signals are sent only through the children's own process objects. A child exits 
 its standard input closes, and the kernel sends it a parent-death signal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -7,8 +7,6 @@ clock that all processes share. Written lines survive ``kill -9`` because the ke
 This module does not import the simulator, because members import it at each of their many starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -5,8 +5,6 @@ standard input, and therefore exits with this process in every case. Other proce
 mounts through that process. Root is not needed if user namespaces are allowed.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs a group of processes under load while its members are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

@@ -8,8 +8,6 @@ process later. The process also runs clients of a replicated map (``clients``).
 It exits when its standard input closes, and the kernel kills it when its parent dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -9,8 +9,6 @@ Each value is written by only one call, so ``placed`` can find the index of each
 members' common history, even if the client got no response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The source of released versions, and groups whose members run different versions."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

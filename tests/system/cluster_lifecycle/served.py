@@ -1,7 +1,5 @@
 """Run members with ``clusterconsensus serve``, and observe their status and metrics."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """A small single-member program for tests of unusual process environments."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

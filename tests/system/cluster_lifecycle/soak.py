@@ -15,8 +15,6 @@ doing; if this process hangs, it exits with a traceback. ``--seed`` repeats the 
 mounting is not possible, full-disk faults are skipped and the report says so.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -4,8 +4,6 @@ A lasting fault affects one member while an action targets another, so two of fi
 impaired at once. The healthy members must make progress, and membership changes must succeed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Real processes that are given the same list of members, and killed while they form a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

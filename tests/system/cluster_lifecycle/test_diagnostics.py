@@ -2,8 +2,6 @@
 incidents.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Real programs in unusual or changing process environments."""
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

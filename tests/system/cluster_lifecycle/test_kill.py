@@ -6,8 +6,6 @@ linearizability checker verifies the history.
 ``CLUSTERCONSENSUS_KILL_CYCLES`` sets the number of cycles, ``CLUSTERCONSENSUS_KILL_SEED`` the seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

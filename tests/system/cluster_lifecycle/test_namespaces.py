@@ -1,7 +1,5 @@
 """Members in containers, whose process ids are meaningless outside. Requires Linux and root."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -2,8 +2,6 @@
 they keep every acknowledged write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -1,7 +1,5 @@
 """A short soak; ``python -m tests.system.cluster_lifecycle.soak --minutes 20`` is a long one."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -4,8 +4,6 @@ The master is killed and restarted while the others continue. The result is chec
 ``test_kill``.
 """
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The released version runs from the source tree of a commit of this repository. T
 if the clone lacks that commit, as a shallow clone does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -3,8 +3,6 @@
 Like ``member``, it reads JSON commands, but supports only those that upgrade tests need.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import json

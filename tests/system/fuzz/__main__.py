@@ -4,8 +4,6 @@ A bug ends the run and prints its traceback and the input in hexadecimal. Memory
 ``ROOM_BYTES``; an input that needs more also counts as a bug.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

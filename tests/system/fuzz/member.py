@@ -3,8 +3,6 @@
 It prints its status as one line of JSON for each input line, and exits at the end of input.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

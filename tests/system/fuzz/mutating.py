@@ -1,7 +1,5 @@
 """Mutate valid inputs. Most bytes stay unchanged, so that the input reaches deep into a decoder."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

@@ -1,7 +1,5 @@
 """Each decoder handles a hundred corrupt inputs without crashing and within a memory limit."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from random import Random

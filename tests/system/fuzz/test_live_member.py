@@ -2,8 +2,6 @@
 clients in time, and release the memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -8,8 +8,6 @@ The receiving host drops packets (``nftables``), so a link can be cut in one dir
 process delays packets (``wirefilter``), because not every kernel has ``netem``.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

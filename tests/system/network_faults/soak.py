@@ -8,8 +8,6 @@ must do so after it. At the end, ``store_history`` checks everything that the cl
 ``--seed`` repeats the choice of faults. A failed run keeps its logs and records.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

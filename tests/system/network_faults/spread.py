@@ -1,7 +1,5 @@
 """A cluster whose members run on test hosts."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The checks of the store soak, on the records of all its client processes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import pairwise
 from typing import NamedTuple

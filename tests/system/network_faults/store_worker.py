@@ -5,8 +5,6 @@ It uses a lock, a counter, a queue and a watch through one ``StoreClient``, and 
 record for each thing that it observes. On SIGTERM it finishes its work and exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -6,8 +6,6 @@ tests therefore wait for a *stable* master that commits changes.
 ``CLUSTERCONSENSUS_HOST_CYCLES`` repeats each scenario.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

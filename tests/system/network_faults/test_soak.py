@@ -1,7 +1,5 @@
 """A short store soak, and proof that each of its checks can fail."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

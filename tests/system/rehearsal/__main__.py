@@ -1,7 +1,5 @@
 """``python -m tests.system.rehearsal``. The exit status is 1 if a step has exceeded its limits."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

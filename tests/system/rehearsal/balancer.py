@@ -1,7 +1,5 @@
 """A load balancer on a test host of its own. Its event loop runs in a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

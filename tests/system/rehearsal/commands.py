@@ -1,7 +1,5 @@
 """Runs commands, and waits for conditions."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs the light clients of ``shop.scanners``, and checks their calls."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The expected reports of ``clusterconsensus status`` in each situation."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any

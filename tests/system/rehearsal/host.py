@@ -1,7 +1,5 @@
 """One test host: its files, its environment and the application's services."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The virtual environments of the hosts, into which the library is installed from wheels."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 Each check reports a fault once. Losses are returned as the times of their acknowledgements.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping

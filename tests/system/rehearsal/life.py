@@ -1,7 +1,5 @@
 """Sets up the hosts, runs the steps in order, and prints their results."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

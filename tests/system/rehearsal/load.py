@@ -1,7 +1,5 @@
 """The customers: requests at a constant rate, and an audit of what became of them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

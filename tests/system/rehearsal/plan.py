@@ -1,7 +1,5 @@
 """The sizes and limits of a rehearsal."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 PLANNED_SECONDS = 1.0

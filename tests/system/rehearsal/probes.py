@@ -1,7 +1,5 @@
 """Probes of a host's admin listeners. They run on the load balancer's host."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The memory, disk space and descriptors of the hosts over time, as the kernel reports them."""
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The measurements of a step, their limits, and its row of the table."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

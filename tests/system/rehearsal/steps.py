@@ -1,7 +1,5 @@
 """The operator's steps, which follow the procedures of the manual."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Shared helpers for the gRPC tests: a state machine and members that serve it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

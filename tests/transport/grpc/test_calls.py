@@ -1,7 +1,5 @@
 """The mapping of gRPC client requests to calls, and of results and errors to responses."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

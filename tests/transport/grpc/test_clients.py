@@ -1,7 +1,5 @@
 """The manual's gRPC client, run in another process with nothing but ``clients.proto``."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import AsyncExitStack

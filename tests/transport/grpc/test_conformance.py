@@ -1,7 +1,5 @@
 """The conformance suite of transports, with and without TLS."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

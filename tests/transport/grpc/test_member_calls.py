@@ -1,7 +1,5 @@
 """The requests of the member protocol as unary calls, the way a tool would send them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

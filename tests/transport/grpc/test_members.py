@@ -1,7 +1,5 @@
 """Peers that send invalid data, reconnect or stay silent, and when they are reported lost (E13)."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The ``grpc`` extra is imported only when used, and the error names it when it is missing."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

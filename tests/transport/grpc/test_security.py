@@ -1,7 +1,5 @@
 """gRPC security: untrusted certificates, connection renewal, joining and unauthorized requests."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

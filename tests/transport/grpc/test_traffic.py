@@ -1,7 +1,5 @@
 """The protobuf schema can represent every message of simulated clusters under faults."""
 
-from __future__ import annotations
-
 import pytest
 
 from clusterconsensus.consensus.messages import Message

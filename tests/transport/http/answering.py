@@ -1,7 +1,5 @@
 """An HTTP transport with preset answers, and requests to it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Sequence

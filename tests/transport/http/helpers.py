@@ -1,7 +1,5 @@
 """Shared helpers for the HTTP tests: a scripted client handler, a server and raw requests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -4,8 +4,6 @@ Never change or remove a line of ``golden/messages.txt``, because versions must 
 new field must have a default.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Requests from web pages to the client and member endpoints."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

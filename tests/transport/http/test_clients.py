@@ -1,7 +1,5 @@
 """The HTTP endpoints for external clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

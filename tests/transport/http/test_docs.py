@@ -1,7 +1,5 @@
 """The programs in ``docs/reference/http.md`` and its commands work as documented."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The packages of the ``http`` extra are imported only by the modules that need them."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

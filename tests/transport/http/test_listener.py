@@ -1,7 +1,5 @@
 """The HTTP listener: serving ASGI applications, limits, timeouts and admission control."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The HTTP transport between members: the conformance suite and HTTP-specific behaviour."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """``clusterconsensus call``: call a method of a class once."""
 
-from __future__ import annotations
-
 import argparse
 
 from clusterconsensus.cli.method_calls import run_method

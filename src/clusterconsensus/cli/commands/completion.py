@@ -1,7 +1,5 @@
 """``clusterconsensus completion``: print the code that sets up shell completion."""
 
-from __future__ import annotations
-
 import argparse
 
 from argcomplete import shellcode

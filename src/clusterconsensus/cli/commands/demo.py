@@ -1,7 +1,5 @@
 """``clusterconsensus demo``: run the demo with the given options."""
 
-from __future__ import annotations
-
 import argparse
 
 from clusterconsensus.cli import demo

@@ -1,7 +1,5 @@
 """``clusterconsensus explore``: model-check a small cluster and print any counterexample."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

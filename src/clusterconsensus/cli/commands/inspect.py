@@ -3,8 +3,6 @@
 The command writes nothing and takes no lock, so the member may be running.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 

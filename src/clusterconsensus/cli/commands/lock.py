@@ -1,7 +1,5 @@
 """``clusterconsensus lock``: runs a command on one host at a time."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """``clusterconsensus master``: show, elect or transfer the master, or reset its clock."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """``clusterconsensus member``: list or change the members of a running cluster."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from typing import Any

@@ -5,8 +5,6 @@ once: a story, journal scenarios, a targeted check, or schedules of consensus co
 first, followed by full-cluster seeds if they are still needed.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TextIO
 

@@ -1,7 +1,5 @@
 """``clusterconsensus once``: runs a command on one host per period."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """``clusterconsensus read``: run a query of a class."""
 
-from __future__ import annotations
-
 import argparse
 
 import msgspec

@@ -1,7 +1,5 @@
 """``clusterconsensus recover``: create a new cluster after the majority was lost permanently."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

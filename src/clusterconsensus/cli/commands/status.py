@@ -1,7 +1,5 @@
 """``clusterconsensus status``: print the health of a running cluster."""
 
-from __future__ import annotations
-
 import argparse
 
 from clusterconsensus.cli.cluster_view import fetch_view

@@ -4,8 +4,6 @@ A story is a script of commands for consensus cores (see ``verification.cores.st
 output in the file is ignored; only expectations and invariants can fail.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """``clusterconsensus top``: a live view of a running cluster."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from collections.abc import Callable, Iterable

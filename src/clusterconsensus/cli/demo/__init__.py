@@ -10,8 +10,6 @@ to members), ``child`` (process entry point), ``member``, ``writer``, ``processe
 ``supervisor`` (the scenario), ``checker``, ``report``, ``view_model`` and ``view`` (the display).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

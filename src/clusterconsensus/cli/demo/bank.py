@@ -9,8 +9,6 @@ A transfer's accounts and amount are derived from its id and the seed, so the fi
 trust any member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

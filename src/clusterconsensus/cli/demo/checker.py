@@ -14,8 +14,6 @@ Each member's book is checked for the following:
 A transfer with an unknown outcome may appear once or not at all, provided that all members agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

@@ -5,8 +5,6 @@ exits when its standard input closes, a pipe that only the supervisor holds open
 kernel also kills the child when its parent dies, which covers a child frozen by SIGSTOP.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -3,8 +3,6 @@
 Every wait has a timeout, which ends the demo with a message that names the unmet condition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

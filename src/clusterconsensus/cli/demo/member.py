@@ -5,8 +5,6 @@ server passes on the participant's outcome: *done* for a result, *refused* if th
 applied, and *unknown* otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

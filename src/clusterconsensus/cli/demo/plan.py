@@ -1,7 +1,5 @@
 """The demo's options, the arguments of its processes, and its fault plan."""
 
-from __future__ import annotations
-
 import random
 from enum import StrEnum
 

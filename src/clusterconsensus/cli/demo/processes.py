@@ -5,8 +5,6 @@ when the parent exits. It has its own process group, so that Ctrl-C reaches only
 which then stops the children.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -5,8 +5,6 @@ a response is lost, the request may or may not have taken effect, so ``Connectio
 retries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Self

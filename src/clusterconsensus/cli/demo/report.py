@@ -1,7 +1,5 @@
 """The result of a run, printed as JSON or, by ``view``, as a table."""
 
-from __future__ import annotations
-
 import msgspec
 
 from clusterconsensus.cli.demo.checker import Verdict

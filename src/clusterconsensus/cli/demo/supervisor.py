@@ -9,8 +9,6 @@
 4. The writers' records are compared with all the states that were read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

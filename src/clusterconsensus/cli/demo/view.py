@@ -5,8 +5,6 @@ instead of ``COLUMNS``, because a wrapped line would break the layout. Pipes, lo
 terminals get one line per event.
 """
 
-from __future__ import annotations
-
 from rich.console import (
     Console,
     Group,

@@ -1,7 +1,5 @@
 """The data that the demo displays. The supervisor updates it, and the views read it."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from dataclasses import dataclass, field

@@ -14,8 +14,6 @@ Only the writer uses its journal, so the final check does not rely on the member
 no fsync, because writers are never killed and the machine keeps running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

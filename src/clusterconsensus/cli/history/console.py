@@ -3,8 +3,6 @@
 A progress bar would not do, because results arrive on the same terminal while it is shown.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

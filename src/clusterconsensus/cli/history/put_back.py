@@ -4,8 +4,6 @@ JSON has few types, and a record's validators run again on its fields. So the pr
 converted as a member would convert it, and the result is compared with the state.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from datetime import datetime, time

@@ -1,7 +1,5 @@
 """The rows of ``history calls``, as text and as JSON. Both are safe for a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Copies of a state's values that can be compared, shown, and printed as JSON for ``call``."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math

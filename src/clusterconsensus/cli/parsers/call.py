@@ -1,7 +1,5 @@
 """Options of ``call`` and ``read``."""
 
-from __future__ import annotations
-
 from clusterconsensus.cli.parsers.common import Commands, add_command
 from clusterconsensus.cli.parsers.connection import add_connection
 

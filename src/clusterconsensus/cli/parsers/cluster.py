@@ -1,7 +1,5 @@
 """Options of ``status``, ``top``, ``member`` and ``master``."""
 
-from __future__ import annotations
-
 import argparse
 
 from clusterconsensus.cli.parsers.common import (

@@ -1,7 +1,5 @@
 """Building blocks that all parsers share."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from typing import Any, TypeAlias

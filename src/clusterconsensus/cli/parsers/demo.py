@@ -1,7 +1,5 @@
 """Options of ``demo``."""
 
-from __future__ import annotations
-
 import argparse
 
 from clusterconsensus.cli.parsers.common import (

@@ -1,7 +1,5 @@
 """Options of ``kv``."""
 
-from __future__ import annotations
-
 from clusterconsensus.cli.parsers.common import (
     Commands,
     add_actions,

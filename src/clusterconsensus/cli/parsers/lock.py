@@ -1,7 +1,5 @@
 """Options of ``lock`` and ``once``."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 from collections.abc import Sequence

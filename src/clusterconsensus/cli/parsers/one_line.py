@@ -1,7 +1,5 @@
 """The class of all parsers, with its errors and its help."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -1,7 +1,5 @@
 """Options of ``replay``."""
 
-from __future__ import annotations
-
 from clusterconsensus.cli.parsers.common import Commands, add_command, add_json
 from clusterconsensus.command_line import values
 

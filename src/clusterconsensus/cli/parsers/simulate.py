@@ -1,7 +1,5 @@
 """Options of ``simulate``."""
 
-from __future__ import annotations
-
 import argparse
 
 from clusterconsensus.cli.parsers.common import (

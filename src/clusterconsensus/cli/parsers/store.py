@@ -1,7 +1,5 @@
 """Options of ``store``."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Options of ``worker``."""
 
-from __future__ import annotations
-
 from clusterconsensus.cli.parsers.common import Commands, add_command
 from clusterconsensus.command_line import values, worker_values
 

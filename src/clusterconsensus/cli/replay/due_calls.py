@@ -3,8 +3,6 @@
 The logged calls do not suffice: a new timer has none, and those of a delayed one are not due.
 """
 
-from __future__ import annotations
-
 import os
 
 from clusterconsensus.cli.replay import messages

@@ -3,8 +3,6 @@
 The edited code must stay out of the previous code's process, where it would equal itself.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import sysconfig

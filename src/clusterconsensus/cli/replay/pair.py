@@ -1,7 +1,5 @@
 """The two processes of one *pass* over the logged calls."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The command's end of a process that replays with one version of the application."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -4,8 +4,6 @@ The caller of such a method is the old master, which no operator can hold back. 
 use if it has work on the latest state, or if callers can still give it some.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from clusterconsensus.cli.replay import messages

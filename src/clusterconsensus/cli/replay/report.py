@@ -1,7 +1,5 @@
 """The findings of a replay. Their fields are those of the JSON output."""
 
-from __future__ import annotations
-
 import msgspec
 
 from clusterconsensus.cli.replay.messages import Call

@@ -4,8 +4,6 @@ Results are compared for every call, and states as often as a time budget allows
 after several calls, a further pass, with new processes, compares more often among those calls.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Compares the signature that was logged with a call with that of the replaying class."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import lru_cache
 from typing import Any

@@ -13,8 +13,6 @@ callers will make during the deploy. A sample that differs is skipped in these c
 These rules are frozen: see "Decisions" in CONTRIBUTING.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from clusterconsensus.cli.replay.messages import Call

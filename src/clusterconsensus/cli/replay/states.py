@@ -1,7 +1,5 @@
 """Compares the states of two replaying processes."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -1,7 +1,5 @@
 """The steps of a replay, in their order."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 

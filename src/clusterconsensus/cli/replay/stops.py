@@ -1,7 +1,5 @@
 """Walks through the states that the logged calls produce, as many as a time budget allows."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Repeats the calls with the new version in force, after which no rollback is possible."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

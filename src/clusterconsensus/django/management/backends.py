@@ -1,7 +1,5 @@
 """Finds the task backend that a command's option ``--backend`` names."""
 
-from __future__ import annotations
-
 from django.core.management.base import CommandError
 
 from clusterconsensus.django.tasks import TaskBackend, framework

@@ -1,7 +1,5 @@
 """The task framework of the project: the backport if it is an installed app, or else Django's."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

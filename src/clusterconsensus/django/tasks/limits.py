@@ -4,8 +4,6 @@ A ``Ticket`` is the value of a task's queue entry, and has its id and dotted pat
 *claim* on the entry while it runs the task. Once that is released, the queue can deliver it again.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.conf import settings

@@ -1,7 +1,5 @@
 """The ``OPTIONS`` of a task backend."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Converts between Django's tasks, results and errors, and a task's stored state, its *record*."""
 
-from __future__ import annotations
-
 import copy
 import json
 import traceback

@@ -1,7 +1,5 @@
 """Converts one value of a task to JSON and back, by its annotation."""
 
-from __future__ import annotations
-
 import json
 import math
 from functools import cached_property

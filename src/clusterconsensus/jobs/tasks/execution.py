@@ -16,8 +16,6 @@ succeed. ``Jobs`` releases the entry at least ``MARGIN_SECONDS`` after the overt
 that release counts from the delivery, so a slow start shortens the overtime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -8,8 +8,6 @@ unavailable: with a lease while a worker holds it, and without one while it is d
 key counts the deliveries, or describes the failure of a *dead letter*, which is a failed entry.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

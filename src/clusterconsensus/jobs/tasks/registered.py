@@ -8,8 +8,6 @@ function or the arguments do not fit. The task is then postponed for another wor
 defines the other terms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

@@ -1,7 +1,5 @@
 """A function's view of its task, and the exceptions with which it ends a try."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

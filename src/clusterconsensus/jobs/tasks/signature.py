@@ -5,8 +5,6 @@ version can thus run a call whenever its own signature accepts it. A decorator c
 from positions, so the record also counts the arguments that the caller passed by position.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from collections.abc import Callable, Mapping, Sequence

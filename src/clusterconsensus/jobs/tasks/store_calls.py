@@ -4,8 +4,6 @@ The coroutine passes each call of its store through ``StoreCalls.done``. In an e
 awaits the call. In a thread it blocks, so the coroutine never suspends, and ``drive`` runs it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Warns when a task waits for another that is ready, but that no worker starts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

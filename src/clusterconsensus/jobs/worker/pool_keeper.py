@@ -8,8 +8,6 @@ Each byte from the parent is a signal for the child. When the whole tree has end
 responds with the child's exit status.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -10,8 +10,6 @@ jobs of a queue or schedule in turn. A job *hangs* if it keeps running after its
 have stopped it. The *grace period* is the time that running jobs get to finish at a stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import faulthandler

@@ -3,8 +3,6 @@
 The worker stops as after a signal, so running jobs finish. Django's reloader would end them.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os

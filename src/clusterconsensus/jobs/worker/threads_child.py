@@ -9,8 +9,6 @@ another one *settles* the claim: it counts a failed try, or releases the work. A
 jobs of one queue or schedule, one after another.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import os

@@ -15,8 +15,6 @@ asks for one. The parent sends a line with the claims of the previous child, and
 each SIGTERM or SIGINT.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -6,8 +6,6 @@ Assignments go into the scope, and reach the real ``__dict__`` only on success. 
 ``__dict__`` has all attributes, and hides the gates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from threading import get_ident
 from types import GetSetDescriptorType

@@ -7,8 +7,6 @@ a group of calls, their attachments move to the map that is logged with the grou
 A *record* is a value with named fields, such as a dataclass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 

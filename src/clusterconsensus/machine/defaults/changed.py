@@ -14,8 +14,6 @@ value, and a model marks it as set. So such a record is built here and then corr
 still differ from the writer's record, the call is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import deepcopy

@@ -19,8 +19,6 @@ random value or one from a clock, which no member could compute again.
 The defaults of a method's own parameters are logged in its ``Signature`` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass

@@ -7,8 +7,6 @@ An *option* is a setting of a collection that its encoding lacks: the ``maxlen``
 factory of a defaultdict.
 """
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Collection, Iterator
 from contextlib import suppress

@@ -10,8 +10,6 @@ each call (see ``logged``), so their description here serves only calls without 
 attachment, such as those of earlier releases.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import date, datetime, time
 from functools import lru_cache

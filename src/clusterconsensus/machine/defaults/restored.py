@@ -14,8 +14,6 @@ decodes: dicts, lists and scalars. A value is *given* if it is in the call's pla
 they are equal as plain data, apart from added and removed fields.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy

@@ -9,8 +9,6 @@ or a defaultdict's factory. To *observe* a function is to run it under a profile
 calls of clocks and random numbers.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Hashable, Iterator
 from concurrent import futures  # an exit handler cannot import its thread pool

@@ -4,8 +4,6 @@ Such data gets the default of the class that loads it, and reads then show that 
 snapshot has saved it, a class with another default would change it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field

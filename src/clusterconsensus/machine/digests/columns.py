@@ -6,8 +6,6 @@ checksum of the layouts involved, as in ``tree/Node.children/#5d1e40c2``. That a
 that are dict keys or set members, to recursive fields, to TypedDicts and to pydantic extras.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ They are never decoded, but members compare their checksums. So they must be the
 process, on every Python version and in every release of this library.
 """
 
-from __future__ import annotations
-
 import decimal
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A *block* has its entries in one byte string, because an object for each would t
 memory.
 """
 
-from __future__ import annotations
-
 import weakref
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence

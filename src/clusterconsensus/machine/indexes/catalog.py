@@ -1,7 +1,5 @@
 """The indexes of one machine: when they are built, and for how long they are trusted."""
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections.abc import Iterator, Mapping, Sequence

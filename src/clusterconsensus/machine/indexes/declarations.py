@@ -4,8 +4,6 @@ An index that is *in force* can make a call fail. So all classes that run the ca
 must have the same indexes in force.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ An entry consists of the parts of the key, ``END``, the table key, which decides
 of their forms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache

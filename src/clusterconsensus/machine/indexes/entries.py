@@ -1,7 +1,5 @@
 """The content of one index. It depends only on the rows of its table, and not on their history."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import compress, pairwise

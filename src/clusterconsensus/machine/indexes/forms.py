@@ -4,8 +4,6 @@
 key. So the forms that an index holds follow from its entries, and not from its history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import lru_cache
 

@@ -3,8 +3,6 @@
 The journal has seen every object that a call can change. This maps such objects back to rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The public declaration of an index."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Self, overload
 

@@ -5,8 +5,6 @@ change a key: formatting, docstrings, the names of variables and modules, and un
 classes. Bytecode belongs to one release of Python, so only checksums of one release are compared.
 """
 
-from __future__ import annotations
-
 import dis
 import re
 import sys

@@ -1,7 +1,5 @@
 """Finds rows in an index of one machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import islice

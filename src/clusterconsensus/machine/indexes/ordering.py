@@ -8,8 +8,6 @@ A value also has a *form*, which says with which other values it can be compared
 stored.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, date, datetime, time, timedelta

@@ -1,7 +1,5 @@
 """The result of a lookup in an index."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, Sized, ValuesView
 from operator import is_
 from typing import Any

@@ -1,7 +1,5 @@
 """Sorts the entries of a large table in short steps, and in little memory."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import chain, pairwise

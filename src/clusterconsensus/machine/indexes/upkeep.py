@@ -3,8 +3,6 @@
 Each move adds a step to the call's journal, so an undo moves the rows back.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, compress, islice, repeat

@@ -1,7 +1,5 @@
 """Finds the fields that are newer than their records, and fills in the defaults of 0.11.0."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any, Protocol

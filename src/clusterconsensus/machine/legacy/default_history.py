@@ -4,8 +4,6 @@ That release recorded them in the file ``defaults`` instead of taking a snapshot
 read, and stays in the directory for a rollback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ signatures hold all other constants. So if a signature has no default for a fiel
 to ``["new"]``, a call that omits the field may have meant ``[]``.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

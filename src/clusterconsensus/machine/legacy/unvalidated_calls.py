@@ -6,8 +6,6 @@ been invalid. It is only a *suspect*, and is excused if another call of the same
 Otherwise it indicates a changed class if the method still exists, or seems to have been renamed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The calls of a ``Machine`` as commit events show them."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Any
 

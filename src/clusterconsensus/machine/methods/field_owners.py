@@ -6,8 +6,6 @@ defaults for ``count``. The *owners* ``[("Order", [0, 1]), ("Refund", [1])]`` li
 each type's keys, so that another version need not guess which default belongs to which type.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -3,8 +3,6 @@
 Other unknown keys stay ignored: they come from a newer client, or from another service's payload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import count, repeat

@@ -1,7 +1,5 @@
 """Separates the timeout of one call from the arguments of its method."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Follows an argument's annotation, because a value does not show which ``TypedDict`` it is."""
 
-from __future__ import annotations
-
 import inspect
 from functools import lru_cache
 from typing import Any, TypeVar, get_args, get_origin, is_typeddict

@@ -4,8 +4,6 @@ They are one more named argument of the call. An attachment would not do: equal 
 share one, and it is dropped if it is too large. A client sends them as a fourth item instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any

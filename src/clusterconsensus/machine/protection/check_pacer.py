@@ -1,7 +1,5 @@
 """Spaces the checks of reads, so that several of them cannot block a member's event loop."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Limits optional work to a share of the time."""
 
-from __future__ import annotations
-
 import math
 from time import monotonic
 

@@ -10,8 +10,6 @@ The queue needs no lock, because each operation on a list is atomic. That keeps 
 leaves nothing that a fork, a signal handler or a greenlet could find locked.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

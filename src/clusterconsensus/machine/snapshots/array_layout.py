@@ -5,8 +5,6 @@ order of their first occurrence. The writer's order follows from that, unless se
 have a field of the same name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
 from typing import Any

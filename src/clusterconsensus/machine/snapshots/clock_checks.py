@@ -4,8 +4,6 @@ Snapshots and logged calls are validated again at each start, so such a validato
 that the member has acknowledged.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator

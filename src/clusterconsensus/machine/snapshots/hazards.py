@@ -1,7 +1,5 @@
 """Finds the mistakes in a new ``Machine`` that do not prevent its start, but cause harm later."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any

@@ -4,8 +4,6 @@ Decoding does not store a constant default in the instance, and encoding skips a
 instance lacks. A snapshot must hold that value, because a later version may change the default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, is_dataclass

@@ -1,7 +1,5 @@
 """The known fields of the version that wrote a call or a snapshot."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from typing import Any, is_typeddict

@@ -4,8 +4,6 @@ A client may come from another member, so each wait begins with a barrier. That 
 check for a lost majority. See ``watchers`` for the waiting itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Protocol

@@ -4,8 +4,6 @@ A listener drops clients whose unread responses exceed its budget. It must not d
 that has many results to fetch, and is fetching them.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 

@@ -3,8 +3,6 @@
 A timer's method is not among them: its body runs only while the master would call it anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from types import FunctionType
 

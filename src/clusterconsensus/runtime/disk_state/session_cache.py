@@ -1,7 +1,5 @@
 """Encodes the sessions for frequent bookmarks, at a cost that idle sessions barely raise."""
 
-from __future__ import annotations
-
 from clusterconsensus.consensus.sessions import Session, SessionTable, encode_saved
 
 

@@ -4,8 +4,6 @@ An outbox has no data beside its dict: any master finds the pending items in the
 is only responsible for liveness, because the logged call checks that its item is still pending.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

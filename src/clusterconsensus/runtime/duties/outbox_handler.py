@@ -1,7 +1,5 @@
 """``OutboxHandler``: the application's function that performs the items of an outbox."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import signal

@@ -1,7 +1,5 @@
 """Decides when a dispatcher scans its outbox: at once for a new item, and never if it is empty."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The outboxes of one member: their handlers, their start and their stop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import cast

@@ -1,7 +1,5 @@
 """Spreads the work of tasks that wake together over iterations of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

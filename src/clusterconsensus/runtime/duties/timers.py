@@ -4,8 +4,6 @@ A timer has no data of its own: any master finds out from the state what is due.
 responsible for liveness, because the logged call checks its condition again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

@@ -1,7 +1,5 @@
 """The program of a forked child. Its signals are blocked, so no handler of the application runs."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

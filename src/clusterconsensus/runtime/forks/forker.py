@@ -1,7 +1,5 @@
 """Decides whether a member forks, and keeps it to one child."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterable

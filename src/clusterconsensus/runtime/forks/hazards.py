@@ -1,7 +1,5 @@
 """Finds the reasons for which this process must not fork."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The messages from a forked child to its member: MessagePack, each after its length."""
 
-from __future__ import annotations
-
 import struct
 
 import msgspec

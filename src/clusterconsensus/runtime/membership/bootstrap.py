@@ -7,8 +7,6 @@ first entry on, so nothing is acknowledged before a majority of the list has it.
 discovers an existing cluster does not bootstrap, and logs the remedy.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import shlex

@@ -5,8 +5,6 @@ replicated configuration is authoritative, and the list only helps to find membe
 have changed (``relocation``).
 """
 
-from __future__ import annotations
-
 import math
 
 from clusterconsensus.consensus.messages import FormAsk, FormTell

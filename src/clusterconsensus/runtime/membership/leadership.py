@@ -5,8 +5,6 @@ receives strictly alternating ``BecameMaster`` and ``LostMaster`` events, and th
 statistics are updated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

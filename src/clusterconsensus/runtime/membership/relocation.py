@@ -12,8 +12,6 @@ with a newer configuration.
 The list never overrides a configured address that still responds, because the list may be outdated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Literal
 

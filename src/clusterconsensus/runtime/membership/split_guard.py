@@ -9,8 +9,6 @@ never have had a peer; that excludes restored clusters, which list the old membe
 other cluster must know this member with another disk, and must be more than a stray member.
 """
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Callable

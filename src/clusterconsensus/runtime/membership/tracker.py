@@ -5,8 +5,6 @@ first entry (D9). From then on the core reports each configuration. A committed 
 without this member removes it permanently (M8).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Detection of wall clocks that differ from the replicated clock (R10)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from clusterconsensus.consensus.quorum import majority_size

@@ -5,8 +5,6 @@ timeout is replaced. A slow ``State.apply`` is measured directly; other causes s
 timers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ or when two clusters are given the same name. Both may have a majority and accep
 operator can decide which one to keep.
 """
 
-from __future__ import annotations
-
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.logger import LogBackoff
 from clusterconsensus.util.printable import printable

@@ -6,8 +6,6 @@ A member without a cluster explains how to join one. Outages of a few seconds, s
 cause no warning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -4,8 +4,6 @@ The kernel does not deliver unhandled signals to PID 1. The container runtime th
 and kills the process at every restart, so a master never hands over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Measurement and logging of snapshot transfers, on the master and on the receiver."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

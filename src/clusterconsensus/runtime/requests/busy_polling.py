@@ -8,8 +8,6 @@ The previous response time predicts the next. After a slow response the loop sle
 response is fast again. Linux does the same for single sockets (``SO_BUSY_POLL`` in socket(7)).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

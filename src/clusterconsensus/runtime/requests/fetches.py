@@ -5,8 +5,6 @@ fetching a result from another member, and may have to repeat its request. So th
 session in use, by logging an empty batch under a number that no client uses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from contextvars import Context

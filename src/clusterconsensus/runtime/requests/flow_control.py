@@ -11,8 +11,6 @@ requests are still in flight, and resending them would only add load. As in TCP,
 only when the *oldest* request times out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from clusterconsensus.consensus import events, messages

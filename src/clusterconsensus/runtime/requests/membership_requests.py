@@ -5,8 +5,6 @@ which forwards them to its master. A join completes only when the new member see
 configuration that includes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from clusterconsensus.consensus import effects, events, messages

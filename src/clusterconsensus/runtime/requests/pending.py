@@ -4,8 +4,6 @@ They suit idempotent requests: reads, membership changes and joins. State change
 by sessions instead (``submits``, ``client_sessions``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from abc import ABC, abstractmethod

@@ -6,8 +6,6 @@ function has its own queue, and the queues take turns, so that a quick query doe
 slow ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math

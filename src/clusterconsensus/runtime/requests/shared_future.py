@@ -8,8 +8,6 @@ Cancelling a task normally cancels the future it awaits. Here it wakes all waite
 cancels that task, and the others resume waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Generator

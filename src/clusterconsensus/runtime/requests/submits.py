@@ -9,8 +9,6 @@ to ``flow_control``. The numbers ensure that it is applied only once. When a cal
 outcome is *not applied* if every attempt was rejected, and *unknown* otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

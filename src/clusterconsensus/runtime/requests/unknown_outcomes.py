@@ -4,8 +4,6 @@ While a request is stored, every member keeps the results of all later requests 
 storage is therefore bounded, and evicts the oldest request first.
 """
 
-from __future__ import annotations
-
 from clusterconsensus.consensus.sessions import Request
 
 MAX_UNKNOWN = 1_024

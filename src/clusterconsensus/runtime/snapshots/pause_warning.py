@@ -1,7 +1,5 @@
 """Warns of snapshots that hold a member's calls for long."""
 
-from __future__ import annotations
-
 import math
 
 from clusterconsensus.runtime.host import MemberComponents

@@ -15,8 +15,6 @@ Four situations are resolved before any stored data is used:
 Everything here blocks and runs on a worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 

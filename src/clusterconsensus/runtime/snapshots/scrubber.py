@@ -12,8 +12,6 @@ A member that has resumed from a bookmark has not read its snapshots. It verifie
 faster first pass (S8).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

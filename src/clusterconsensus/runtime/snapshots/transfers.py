@@ -8,8 +8,6 @@ Installation may be slow. The event loop keeps responding to heartbeats, but the
 changed or read until it is done.
 """
 
-from __future__ import annotations
-
 from clusterconsensus.consensus import effects, events
 from clusterconsensus.consensus.types import SnapshotId
 from clusterconsensus.errors import ConsensusError, DiskFullError, ReplayError, SnapshotError

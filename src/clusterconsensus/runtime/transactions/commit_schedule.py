@@ -4,8 +4,6 @@ Under load, every slice may end inside an entry. A commit that is due, and a rea
 the next slice end with the current entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Protocol

@@ -8,8 +8,6 @@ Each mark is a new number, and another one follows each change. So while the dat
 latest mark, no finished change has been rolled back.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator

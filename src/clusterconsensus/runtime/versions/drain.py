@@ -5,8 +5,6 @@ for a deploy, the next version would otherwise compute them again, and no runnin
 that it differs. A master without a successor sends the checksum of its last results.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ scopes are new for each request, and would prevent all sharing. They are left ou
 therefore of the context too: a result cannot depend on the scope of another user.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from contextvars import Context, ContextVar, copy_context
 

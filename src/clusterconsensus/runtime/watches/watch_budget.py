@@ -1,7 +1,5 @@
 """The share of a member's event loop that its watches may use."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

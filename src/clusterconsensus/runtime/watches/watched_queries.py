@@ -1,7 +1,5 @@
 """The queries that are watched at a member, each with the outcome of its latest run."""
 
-from __future__ import annotations
-
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence

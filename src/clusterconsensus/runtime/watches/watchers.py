@@ -18,8 +18,6 @@ Other watches may receive the result of any run, so no query runs in a caller's 
 application may know its user.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from asyncio import Task  # the original class, even after nest_asyncio has replaced it

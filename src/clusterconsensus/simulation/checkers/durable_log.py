@@ -3,8 +3,6 @@
 The core harness and the explorer store their logs in it, and the journal is compared with it.
 """
 
-from __future__ import annotations
-
 from itertools import groupby
 from operator import attrgetter
 

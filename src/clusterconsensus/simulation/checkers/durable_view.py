@@ -8,8 +8,6 @@ A log may start after a base, because it was compacted or replaced by a snapshot
 verify that a snapshot covers the entries up to the base.
 """
 
-from __future__ import annotations
-
 from clusterconsensus.consensus.types import NOWHERE, ZERO, Ballot, Entry, Position
 from clusterconsensus.simulation.world.disk import Disk
 from clusterconsensus.storage.records import (

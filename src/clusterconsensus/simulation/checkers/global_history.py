@@ -4,8 +4,6 @@ This module also checks events outside the consensus cores: applied requests, re
 and read leases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import NoReturn
 

@@ -10,8 +10,6 @@ at any time after its invocation, or never. A call reported as *not applied* mus
 (X4).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Lets a checker observe a ``DiskState``, also while its member resumes from a bookmark (S8)."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 from functools import partial

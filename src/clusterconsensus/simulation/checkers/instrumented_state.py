@@ -9,8 +9,6 @@ A replicated class is not wrapped. There, the ``InstrumentedState`` is only the 
 its reports from ``observed_machine``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from contextvars import ContextVar

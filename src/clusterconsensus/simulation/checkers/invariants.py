@@ -14,8 +14,6 @@ disk (``Observed``) and tracks the writes that the core requested. It also count
 so that a bug in the members' quorum code cannot mislead it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import NoReturn

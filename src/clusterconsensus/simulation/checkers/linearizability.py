@@ -29,8 +29,6 @@ Linearizability* (2017); Horn and Kroening, *Faster Linearizability Checking via
 P-Compositionality* (2015).
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, NamedTuple
 

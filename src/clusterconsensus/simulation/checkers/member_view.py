@@ -4,8 +4,6 @@ A member has snapshots and a log, which may start after a *base* entry. Entries 
 no longer in the journal, but count as durable if a durable snapshot covers them.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ This module checks the durability rules (D), promises (I-5), votes of recovering
 (I-19, I-20), and acknowledgements (I-8).
 """
 
-from __future__ import annotations
-
 from clusterconsensus.consensus.messages import (
     Accept,
     Accepted,

@@ -25,8 +25,6 @@ queue       ``("push", item)``              the length afterwards
 ==========  ==============================  ===================================================
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable
 from typing import Any, Protocol

@@ -5,8 +5,6 @@ conditions. ``who`` is the member's short name. A violation cites the rule's num
 ``docs/internals/protocol.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 

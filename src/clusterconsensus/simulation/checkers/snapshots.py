@@ -4,8 +4,6 @@ The checker does not trust a member's claims about its snapshots. A file counts 
 and once its contents and name would survive a power failure.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from clusterconsensus.errors import DamagedError

@@ -1,7 +1,5 @@
 """Faults of state machines and clients."""
 
-from __future__ import annotations
-
 from random import Random
 
 from clusterconsensus.simulation.faults.base import FaultContext

@@ -4,8 +4,6 @@ Random faults rarely give two members the same ballot number, or elect a success
 milliseconds of a lease's expiry. These faults set up such situations step by step.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Helpers that all faults share: choosing targets and durations, and undoing a fault later."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """Silent corruption of journal data that was already durable."""
 
-from __future__ import annotations
-
 from random import Random
 
 from clusterconsensus.simulation.machine import Machine

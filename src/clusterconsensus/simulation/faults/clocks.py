@@ -1,7 +1,5 @@
 """Clock faults: drift and jumps of wall clocks and monotonic clocks."""
 
-from __future__ import annotations
-
 from random import Random
 
 from clusterconsensus.simulation.faults.base import FaultContext

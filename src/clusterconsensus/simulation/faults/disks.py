@@ -1,7 +1,5 @@
 """Disk faults: latency, I/O errors, corruption, and power failures during snapshots."""
 
-from __future__ import annotations
-
 import errno
 from random import Random
 

@@ -5,8 +5,6 @@ of the others. Most faults end after a while; ``heal`` ends the rest. Permanentl
 lost. Unless the plan demands it, a majority of the disks is never lost or corrupt at the same time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Membership changes during a run, and a foreign cluster that tries to add a member."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Network faults: lost, delayed, duplicated and corrupt messages, and partitions."""
 
-from __future__ import annotations
-
 from random import Random
 
 from clusterconsensus.simulation.faults.base import FaultContext

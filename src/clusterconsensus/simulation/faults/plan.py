@@ -8,8 +8,6 @@ The plan is generated before the run, as a list of numbered *actions*, each with
 generator. That lets ``shrink`` repeat a run with fewer actions.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

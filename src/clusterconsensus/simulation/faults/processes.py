@@ -1,7 +1,5 @@
 """Process faults: kills, shutdowns, suspensions and power failures."""
 
-from __future__ import annotations
-
 from random import Random
 
 from clusterconsensus.simulation.faults.base import FaultContext

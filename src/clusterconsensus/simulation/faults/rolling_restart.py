@@ -1,7 +1,5 @@
 """A rolling restart that changes the settings of one member at a time."""
 
-from __future__ import annotations
-
 from random import Random
 
 import msgspec

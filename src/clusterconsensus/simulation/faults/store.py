@@ -1,7 +1,5 @@
 """Faults for store workloads: failures of remote clients, and an operator's interventions."""
 
-from __future__ import annotations
-
 from random import Random
 
 from clusterconsensus.simulation.faults.base import FaultContext, ignore, pick

@@ -1,7 +1,5 @@
 """Faults that are timed to hit a vulnerable step of the protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

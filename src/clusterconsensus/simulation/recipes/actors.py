@@ -1,7 +1,5 @@
 """The base of all store workloads: it runs their programs and checks every lease."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod

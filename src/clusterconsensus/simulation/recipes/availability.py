@@ -6,8 +6,6 @@ reach. A liveness check fails if the process was served for long enough and stil
 even if other members were down or partitioned at the time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 
 

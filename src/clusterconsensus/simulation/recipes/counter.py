@@ -1,7 +1,5 @@
 """The workload for counters."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """The workload for keys and counters with a TTL, and for delayed queue entries."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 from random import Random

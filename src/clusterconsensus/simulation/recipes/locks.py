@@ -1,7 +1,5 @@
 """The workloads for locks, semaphores, read-write locks and elections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The workload for mirrors of a map."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from random import Random

@@ -1,7 +1,5 @@
 """The store as the committed log defines it, regardless of what any member has applied."""
 
-from __future__ import annotations
-
 import contextlib
 
 from clusterconsensus.errors import ConsensusError

@@ -1,7 +1,5 @@
 """The workload for schedules."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from random import Random

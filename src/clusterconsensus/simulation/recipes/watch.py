@@ -1,7 +1,5 @@
 """The workload for watches."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The store workloads, one for each recipe."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

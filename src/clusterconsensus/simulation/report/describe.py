@@ -1,7 +1,5 @@
 """One-line descriptions of messages and entries, for stories and counterexamples."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from clusterconsensus.consensus.log import decode_configuration

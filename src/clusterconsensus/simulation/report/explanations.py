@@ -5,8 +5,6 @@ violation for users, and where to start debugging. ``docs/internals/protocol.md`
 rules.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -8,8 +8,6 @@ how many events were dropped, and from which time it is complete.
 This module does not depend on the simulated members, network or disks; callers report all events.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, Literal, TypeVar

@@ -9,8 +9,6 @@ characters that could close the script element, the script inserts texts only as
 content security policy blocks all other scripts and resources.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import html

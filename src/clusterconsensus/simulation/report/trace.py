@@ -6,8 +6,6 @@ hash must not depend on set order, object addresses or the Python version, so th
 same everywhere.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from hashlib import blake2b

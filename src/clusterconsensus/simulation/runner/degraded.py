@@ -5,8 +5,6 @@ and reads at the full feature level, and so does an external client that lists a
 their responses are slow. The programs of a store workload continue, with their own checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

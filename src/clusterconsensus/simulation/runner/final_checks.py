@@ -4,8 +4,6 @@ They run only if the continuous checkers found no violation. They compare the cl
 the log, the log with the disks, and the members' states with each other.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from clusterconsensus.simulation.checkers.history import NEVER, History, Operation, describe

@@ -1,7 +1,5 @@
 """The options of a simulation, and running one seed with them."""
 
-from __future__ import annotations
-
 import shlex
 import warnings
 

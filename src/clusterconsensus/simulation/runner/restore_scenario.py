@@ -5,8 +5,6 @@ outcomes. New clients connect too. No client may receive the result of another c
 an acknowledgement of a change that was not applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

@@ -8,8 +8,6 @@ process is reported as a violation too (see ``worker_pool``).
 never reached them would always pass.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import time

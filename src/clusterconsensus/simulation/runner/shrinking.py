@@ -9,8 +9,6 @@ Each attempt is a complete run, so their number is limited. The result depends o
 unless a slow host reaches the time limit first.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

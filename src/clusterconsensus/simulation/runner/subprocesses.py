@@ -1,7 +1,5 @@
 """Helpers for running Python subprocesses and describing their failures."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -8,8 +8,6 @@ crash and a new worker continues.
 Workers exit when their standard input closes, so they never outlive the parent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue

@@ -5,8 +5,6 @@ input and writes one ``ChildReply`` per line to standard output. The state machi
 to standard error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

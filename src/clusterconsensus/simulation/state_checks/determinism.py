@@ -5,8 +5,6 @@ and time zone. The first subprocess is the reference. The second has the same ha
 in everything else, which separates hash order from the other causes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Literal

@@ -1,7 +1,5 @@
 """The findings of ``check_state``, and their formatting."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator
 from typing import Literal

@@ -1,7 +1,5 @@
 """Checks that the indexes of a ``Machine`` equal those that a restarted member would build."""
 
-from __future__ import annotations
-
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.atomic.plan import plan_of
 from clusterconsensus.machine.indexes.catalog import guard_indexes, outdated_index

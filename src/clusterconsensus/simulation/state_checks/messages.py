@@ -1,7 +1,5 @@
 """The messages between the determinism check and its subprocesses."""
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

@@ -1,7 +1,5 @@
 """Checks that a change which raises leaves the state as it was."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from copy import copy
 from typing import NoReturn

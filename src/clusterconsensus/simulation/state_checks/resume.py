@@ -1,7 +1,5 @@
 """The in-process check of ``open`` and ``close``, which only a ``DiskState`` has."""
 
-from __future__ import annotations
-
 from clusterconsensus.errors import SettingsError
 from clusterconsensus.simulation.disk_states import commit
 from clusterconsensus.simulation.state_checks.apply import Answer, FoundError, first_difference

@@ -8,8 +8,6 @@ As on a real member, a lazy snapshot may be iterated later in another thread, an
 in another thread with a reader that only has ``read``.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """``check_state``, which runs all checks of a state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

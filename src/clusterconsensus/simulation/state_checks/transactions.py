@@ -3,8 +3,6 @@
 A *crash* is a copy of an open state's directory, which another instance opens.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -4,8 +4,6 @@ It follows the event loop's clock, which may run fast or slow and stops while th
 In addition it can jump, and it can count frozen time as a boot-time clock does.
 """
 
-from __future__ import annotations
-
 from clusterconsensus.simulation.world.loop import SimulatedLoop, World
 
 

@@ -4,8 +4,6 @@ An unsynced write may survive completely, partly or not at all: a disk writes ea
 atomically, but sectors in any order.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 

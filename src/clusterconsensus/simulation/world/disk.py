@@ -16,8 +16,6 @@ All randomness comes from the caller's ``random.Random``. A disk is not thread-s
 ``verification.journals.crash_states`` enumerates all states that a power failure can leave.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from random import Random

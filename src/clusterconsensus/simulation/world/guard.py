@@ -4,8 +4,6 @@ The guard affects only the thread that runs the simulation, and only during the 
 also shows which files a ``DiskState`` opens.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -12,8 +12,6 @@ dropped), and its clock can drift.
 Using a real socket, thread or sleep raises ``RealWorldError``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq

@@ -9,8 +9,6 @@ The fault injector sets plain attributes: the fractions of frames that are lost,
 reordered, corrupted or delayed, the links that are cut, and the message types that are dropped.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import groupby

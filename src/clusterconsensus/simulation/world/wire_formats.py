@@ -5,8 +5,6 @@ cluster sends, some seeds also encode and decode each message in one of them and
 The check does not affect the run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from clusterconsensus.transport.endpoint import Counters

@@ -5,8 +5,6 @@ difference from a real thread. A crash therefore runs the current call up to a r
 and aborts it there. Its writes so far are unsynced, and the disk decides which survive.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import deque
 from collections.abc import Callable

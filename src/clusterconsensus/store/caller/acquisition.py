@@ -5,8 +5,6 @@ after all of them: ending the acquisition waits for the request in flight, and t
 run in tasks of the store, where the caller's cancellation cannot interrupt them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Checks of the arguments that programs pass to a store and its recipes."""
 
-from __future__ import annotations
-
 import math
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Lets a test store wake the recipes that wait for a time, when it advances its clock."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Container

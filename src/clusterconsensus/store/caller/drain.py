@@ -1,7 +1,5 @@
 """The groups of job loops that stop together, such as all loops of a closing store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

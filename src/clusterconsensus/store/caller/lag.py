@@ -6,8 +6,6 @@ for. To avoid blocking every later waiter in the cluster, they poll the master u
 caught up (T7). The responses to their renewals drive the polling, so it needs no timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Leases as programs see them. Each wraps an ``Acquisition``."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """The recipe objects that keep local state, which a test store sets aside while it redirects."""
 
-from __future__ import annotations
-
 from weakref import WeakValueDictionary
 
 STATEFUL: WeakValueDictionary[int, object] = WeakValueDictionary()

@@ -4,8 +4,6 @@ Results have named fields, for people and for other languages. The type of a res
 change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ events. That may transfer events that no watch wants, but takes one connection f
 watches. The poll is linearizable, so it fails at a partitioned member.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """``StoreClient``: a store for programs that are not members of its cluster."""
 
-from __future__ import annotations
-
 from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.store.client.line_client import LineClient
 

@@ -9,8 +9,6 @@ that responds first, and its response time extends the patience. A silent stream
 that ping, because a member that was merely late would pay for a new connection of every client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -5,8 +5,6 @@ repetition (T5). A watch is subscribed at its first read. If its reader falls be
 unsubscribed until the reader catches up, so it delays no other watch and its memory is bounded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The limits of a store's history, from the options of a member."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Reports the entries that full caches evict."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from urllib.parse import unquote_to_bytes

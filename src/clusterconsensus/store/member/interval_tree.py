@@ -4,8 +4,6 @@ The tree is a treap ordered by range. Each node also knows the highest end in it
 lets a search skip subtrees that end before the key.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 Interval = tuple[bytes, bytes]

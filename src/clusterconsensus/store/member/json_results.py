@@ -1,7 +1,5 @@
 """Encodes a store's results incrementally as JSON with named fields."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import starmap
 

@@ -15,8 +15,6 @@ checkpoint therefore relates the key clock to the time of day. A new master read
 once, and adds what is missing to the ages of keys (T11). Other leases are not affected.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from heapq import heappop, heappush

@@ -4,8 +4,6 @@ All reads that wait for the same confirmation from the master resume together. E
 work limit, but without pauses between them they would delay heartbeats and cause an election.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ The master deletes those keys in batches, which takes long if there are many. Me
 deletes the expired keys of its own ranges. If those are too many, it waits for the master.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Sequence

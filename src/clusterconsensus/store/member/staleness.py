@@ -1,7 +1,5 @@
 """A watch that reports when its member has lost contact with the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

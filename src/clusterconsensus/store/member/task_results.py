@@ -1,7 +1,5 @@
 """Estimates how much of a store the results of tasks take, to explain why it is full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

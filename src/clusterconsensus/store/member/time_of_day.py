@@ -1,7 +1,5 @@
 """The master's estimate of the time of day, from the clocks of the voters (R10, T11)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from clusterconsensus.consensus.replicated_time import MAX_SKEW_SECONDS

@@ -8,8 +8,6 @@ meanwhile, the watch ends with a ``CompactedError``.
 Everything here runs in the event loop, except ``WatchHub.on_installed``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import weakref

@@ -8,8 +8,6 @@ A heartbeat may be delayed on its way, so it states when its proof began (T10). 
 that time to the client's clock, of which each request carries a reading.
 """
 
-from __future__ import annotations
-
 import asyncio
 from codecs import BOM_UTF8
 from collections import OrderedDict

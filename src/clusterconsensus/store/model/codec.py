@@ -4,8 +4,6 @@ Changes travel as the arrays that members write to the log, ``["put", key, value
 base64. ``store.client.json_results`` decodes the results.
 """
 
-from __future__ import annotations
-
 from typing import Any, cast, get_args
 
 import msgspec

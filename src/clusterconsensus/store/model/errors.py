@@ -1,7 +1,5 @@
 """The errors of a store. A refused change has no effect."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from clusterconsensus.errors import ApplyError, ConsensusError, Outcome

@@ -1,7 +1,5 @@
 """Conversion of the keys and prefixes that callers pass into bytes and ranges."""
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 import msgspec

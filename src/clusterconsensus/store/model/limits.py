@@ -4,8 +4,6 @@ The limits are constants, and costs depend only on the request and the stored da
 members must accept or refuse the same changes. Changing a number here needs a new feature level.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TypeVar
 

@@ -8,8 +8,6 @@ A range is ``[key, range_end)``. An empty ``range_end`` means the one key, ``b"\
 from ``key`` on.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 import msgspec

@@ -1,7 +1,5 @@
 """The permissions that a store request needs. Every port uses this one rule."""
 
-from __future__ import annotations
-
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import DeniedError
 from clusterconsensus.store.model import atomic_operations as atomic

@@ -4,8 +4,6 @@
 which a runner joins only to claim a tick, and leaves when its job has ended.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """Recognizes the queue entries of tasks, and names the other keys of a task."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -4,8 +4,6 @@ They give the same result everywhere, so they run twice: at the caller, for a qu
 the cluster nothing, and when the change is applied.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence

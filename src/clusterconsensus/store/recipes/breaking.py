@@ -1,7 +1,5 @@
 """Takes a lock from its holder."""
 
-from __future__ import annotations
-
 from itertools import takewhile
 
 from clusterconsensus.calls.listings import SHOWN_PROCESSES, display

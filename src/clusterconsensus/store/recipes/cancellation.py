@@ -4,8 +4,6 @@ Each entry goes with all its keys in one conditional transaction, which fails if
 claimed it. The log orders the two, so exactly one of them wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from msgspec.structs import replace

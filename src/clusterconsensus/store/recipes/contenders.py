@@ -1,7 +1,5 @@
 """Describes the holders and waiters of a lock, for operators."""
 
-from __future__ import annotations
-
 import msgspec
 
 from clusterconsensus.store.caller.arguments import positive_count

@@ -1,7 +1,5 @@
 """The dead letters of a work queue: how they are logged, listed, requeued and discarded."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator

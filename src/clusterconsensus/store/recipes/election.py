@@ -1,7 +1,5 @@
 """Leader election."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 
 from clusterconsensus.store.caller.arguments import Duration, lease_ttl

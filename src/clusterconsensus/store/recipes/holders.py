@@ -12,8 +12,6 @@ Released programs depend on these rules, so they stay, but they are not to be ex
 that ``async with`` yields needs none of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextvars import ContextVar

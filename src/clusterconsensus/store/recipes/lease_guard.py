@@ -1,7 +1,5 @@
 """Ties the waits and blocks of recipes to a lease."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ same instant, and share their requests. Each store object has its own phase, so 
 does not make all processes read at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The key of a member of a group, or of a party of a double barrier."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

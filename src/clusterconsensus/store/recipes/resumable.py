@@ -1,7 +1,5 @@
 """The iterator of the recipes' watches, which survives a cancelled or failed read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from typing import Any, TypeVar

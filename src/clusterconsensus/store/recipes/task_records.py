@@ -3,8 +3,6 @@
 Any client can do that through a plain ``Queue``, without the package ``jobs``.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

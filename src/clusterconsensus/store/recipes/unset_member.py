@@ -11,8 +11,6 @@ then use the last value of that key::
     {"name":{"clusterconsensus.unset":[[["name"],[[]]]]},"name":null,"city":"Oslo"}
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

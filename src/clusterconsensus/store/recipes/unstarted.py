@@ -5,8 +5,6 @@ consumer itself can know that the job's function was never entered, so only it t
 With more tries, such a loss does not count anyway; see ``running.charges``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable

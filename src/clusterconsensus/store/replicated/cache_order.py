@@ -3,8 +3,6 @@
 A ``SortedMap`` would store a sort key for each entry. Here only each block has one.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """Adjusts the times in the keys of recipes when the replicated clock is set back (R12)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Execution of puts, deletes, transactions and lease operations on a draft."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ Events are stored in segments of about a thousand, each with its own key order. 
 of a key range takes one binary search per segment, whatever else has changed.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence

@@ -9,8 +9,6 @@ From feature level 10, the deadline of a lease that only expires a key is on the
 is the lease clock plus the time for which all members were stopped.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
 from enum import IntEnum

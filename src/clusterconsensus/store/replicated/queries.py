@@ -4,8 +4,6 @@ A range at an earlier revision is the current range with the later events undone
 in proportion to its own size plus the number of those events, not to the size of the range.
 """
 
-from __future__ import annotations
-
 import heapq
 import operator
 from collections.abc import Callable, Iterator, Sequence

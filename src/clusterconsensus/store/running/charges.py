@@ -5,8 +5,6 @@ nothing, so it records in advance whether its death would be the entry's fault. 
 buries an entry that is to blame and has had ``max_tries`` deliveries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable

@@ -19,8 +19,6 @@ After a window that has delayed other work, that work gets twice the time before
 are set aside until their turn, so that their consumers reach the entries behind them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

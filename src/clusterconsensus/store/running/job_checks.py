@@ -1,7 +1,5 @@
 """Checks a job's signature and time limit, before the job first runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from clusterconsensus.store.caller.arguments import Duration, duration

@@ -1,7 +1,5 @@
 """The task and the backoff that keep a shared member running, in both modes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Coroutine

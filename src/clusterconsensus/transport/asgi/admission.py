@@ -11,8 +11,6 @@ A line only makes its client faster. So a nearly full listener grants none, and 
 idle line, however recently it was used, before it refuses a request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, Protocol, TypeVar

@@ -1,7 +1,5 @@
 """Notices clients that disconnect while their requests wait."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextvars import Context

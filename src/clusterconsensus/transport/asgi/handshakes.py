@@ -5,8 +5,6 @@ clients would open further connections, and the member would never catch up. So 
 turns with the open connections, and new clients wait in the kernel's accept queue meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

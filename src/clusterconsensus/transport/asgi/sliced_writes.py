@@ -4,8 +4,6 @@ The TLS layer encrypts a write of any size at once, and hands it to a transport 
 it does not report. It also keeps the memory of its largest write until the connection ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -10,8 +10,6 @@
 Needs the extra ``grpc``. Nothing here is imported by ``import clusterconsensus``.
 """
 
-from __future__ import annotations
-
 try:
     from clusterconsensus.transport.grpc.transport import GrpcTransport
 except ModuleNotFoundError as missing:

@@ -5,8 +5,6 @@ fragments: the header, which rarely changes, and the message, which a master sen
 members. Neither is serialized again for another recipient or batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 from typing import Protocol
 

@@ -5,8 +5,6 @@ A request has the fields of its call, under the same names. An error is a standa
 a detailed ``Failure`` in the metadata.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, NoReturn
 

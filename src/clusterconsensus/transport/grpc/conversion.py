@@ -5,8 +5,6 @@ are built by walking the types. A mismatch fails at import, not in a running clu
 (entries, groups, snapshot chunks) pass through as ``bytes``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, TypeAlias, get_args

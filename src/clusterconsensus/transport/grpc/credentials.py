@@ -4,8 +4,6 @@ gRPC's check of the server name ignores case and accepts wildcards. The names th
 from a peer's certificate are therefore also checked with the exact match of ``Tls.speaks_for``.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple, TypeAlias
 

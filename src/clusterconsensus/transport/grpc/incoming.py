@@ -11,8 +11,6 @@ crash, a network timeout, corruption or the connection age limit. The member is 
 (``probe``), and reported as down if it refuses the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import suppress

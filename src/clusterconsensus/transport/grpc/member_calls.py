@@ -6,8 +6,6 @@ becomes the call's response instead of being sent normally. Replies are matched 
 the ballot or nonce.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -13,8 +13,6 @@ number changes. After a failed call, the peer is redialed immediately to find ou
 Timeouts are not reported.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import TypeAlias

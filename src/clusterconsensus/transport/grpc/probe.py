@@ -9,8 +9,6 @@ gRPC also hides the names in the server's certificate from the client, so with T
 them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from typing import NamedTuple

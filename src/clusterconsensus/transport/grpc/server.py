@@ -1,7 +1,5 @@
 """The gRPC server, which hosts the member and client services on one port."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import grpc

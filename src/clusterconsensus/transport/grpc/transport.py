@@ -1,7 +1,5 @@
 """``GrpcTransport``, which serves members and clients over gRPC."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from clusterconsensus.consensus.types import Member

@@ -4,8 +4,6 @@ gRPC reads a unary request before calling the handler, so an unauthorized client
 megabytes or stall forever. A request stream is identical on the wire, but is read on demand.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

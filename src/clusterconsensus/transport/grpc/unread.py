@@ -5,8 +5,6 @@ ends; its asyncio server cannot discard one. So each connection has a share of t
 that has used it up is refused further large responses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import aclosing

@@ -10,8 +10,6 @@ Each body has a checksum, because TCP's is too weak. It also covers the cluster 
 written request can specify ``none`` instead.
 """
 
-from __future__ import annotations
-
 from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby

@@ -9,8 +9,6 @@ exactly the same bytes can be rebuilt; any other is sent as base64. Light traffi
 and heavy traffic stays cheap.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from types import UnionType
 from typing import Any, Literal, TypeVar, Union, get_args, get_origin

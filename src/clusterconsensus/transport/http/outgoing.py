@@ -12,8 +12,6 @@ does not prove that the process is down. The peer is redialed immediately, and a
 this purpose a connection is also kept to members that only receive replies.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

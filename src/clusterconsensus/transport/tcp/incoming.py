@@ -14,8 +14,6 @@ newer one from the same process, or two processes may have been started with the
 which must not depose a running master.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

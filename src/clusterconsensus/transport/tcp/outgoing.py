@@ -6,8 +6,6 @@ connections are replaced periodically. The old one stays in use until the new on
 its closing is not mistaken for a process exit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import cast

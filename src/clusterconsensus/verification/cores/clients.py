@@ -5,8 +5,6 @@ participant, the responses to its attempts determine whether a timed-out call is
 applied". Clients do not resend automatically.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from clusterconsensus.consensus import events, messages

@@ -5,8 +5,6 @@ runs a member's driver iteration (``turn``), and advances time. ``settle`` and `
 this without faults. ``InvariantChecker`` verifies the invariants after every iteration.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 

@@ -6,8 +6,6 @@ a suffix of them. Snapshots are stored atomically, separately from the log.
 ``open`` models the recovery that ``runtime.snapshots.restore`` performs on real files.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ A disk is lost only if a majority of every active configuration keeps its data (
 the protocol does not tolerate more.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The core harness's state machine: the real ``Applier`` over a few named integers."""
 
-from __future__ import annotations
-
 import io
 import math
 from collections.abc import Sequence

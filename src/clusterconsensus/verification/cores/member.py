@@ -3,8 +3,6 @@
 This module contains no protocol logic.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field

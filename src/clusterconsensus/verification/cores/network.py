@@ -3,8 +3,6 @@
 Every message is encoded and decoded, so a message that cannot be serialized fails here.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

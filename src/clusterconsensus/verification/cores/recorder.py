@@ -3,8 +3,6 @@
 Most events in the harness take no time, so the recording counts steps instead of seconds.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import msgspec

@@ -73,8 +73,6 @@ In the commands, ``a`` and ``b`` are members, and ``a->b`` is the link from a to
     expect answer a ok | answer a some text      (the result of a's last membership request)
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A simulated cluster whose members run different versions, and the checks of its history."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

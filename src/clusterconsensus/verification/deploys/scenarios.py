@@ -1,7 +1,5 @@
 """Sequences of deploys. Each raises ``BrokenError`` if the cluster breaks a guarantee."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

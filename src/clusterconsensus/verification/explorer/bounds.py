@@ -4,8 +4,6 @@ Each bound counts events in the entire cluster. Keep the bounds small: raising o
 space about five times larger.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 MAX_MEMBERS = 7

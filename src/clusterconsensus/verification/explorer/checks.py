@@ -9,8 +9,6 @@ the committed entries and their ballots (``Truth``), the promises each member ha
 disks. An entry that no member still holds is therefore not compared (I-3).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

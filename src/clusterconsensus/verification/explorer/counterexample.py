@@ -4,8 +4,6 @@ The moves are replayed, and each action becomes a command. A message is identifi
 is the first of that kind on its link, and by its position otherwise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ applied state. Only the newest snapshot is kept, and the log may be compacted up
 most that the protocol allows (S6).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from clusterconsensus.consensus.effects import Persist

@@ -13,8 +13,6 @@ them are not frozen, and ``thaw`` refills them in place, so the bound methods in
 handler tables stay valid.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from enum import Enum

@@ -5,8 +5,6 @@ promise that it has revealed in a message. States are interned, so equal states 
 one number.
 """
 
-from __future__ import annotations
-
 from clusterconsensus.consensus.election import Phase
 from clusterconsensus.consensus.replica import Replica
 from clusterconsensus.consensus.types import (

@@ -6,8 +6,6 @@ minimal. The price also makes good use of a limited number of states: faults hav
 combinations that a breadth-first search would stop before the second master is elected.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

@@ -9,8 +9,6 @@ A message stays on its link until it is delivered or lost. Links are FIFO unless
 A duplicate may be delivered at any later point, or never.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum, auto
 

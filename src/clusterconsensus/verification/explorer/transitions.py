@@ -12,8 +12,6 @@ Randomness only spreads timers, so a constant replaces it.
 same behaviour have the same state. Every other field of the core distinguishes states.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence

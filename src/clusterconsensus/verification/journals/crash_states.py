@@ -6,8 +6,6 @@ of their order, and any surviving write may be torn. The enumeration is exponent
 of writes. ``whole_writes`` keeps or loses each write entirely, and tears only the last one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import product
 

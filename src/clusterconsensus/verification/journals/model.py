@@ -4,8 +4,6 @@ The checks compare the real journal with this model. The entries are synthetic: 
 a byte that is derived from the entry's sequence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import copy
 

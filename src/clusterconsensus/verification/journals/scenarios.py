@@ -13,8 +13,6 @@ batches of random shapes, processes that crash during an operation and leave uns
 their successor, failed syncs that drop their dirty pages (W2), and restarts after power failures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from random import Random

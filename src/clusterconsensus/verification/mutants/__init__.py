@@ -8,8 +8,6 @@ Reading order: ``table`` (the file format), ``simulation.runner.patching`` (appl
 ``cluster_checks`` and ``deploy_checks`` (targeted checks of clusters), ``kills``.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 
 from clusterconsensus.simulation.runner.patching import StaleMutantError

@@ -3,8 +3,6 @@
 They need few assertions, because the simulator's invariant checks run throughout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

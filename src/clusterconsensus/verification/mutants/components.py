@@ -1,7 +1,5 @@
 """Sets up the runtime's components for the targeted checks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, cast

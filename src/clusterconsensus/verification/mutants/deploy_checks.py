@@ -1,7 +1,5 @@
 """The simulated deploys that catch deliberate bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from clusterconsensus.verification.deploys.deployment import Deployment

@@ -1,7 +1,5 @@
 """A fake host for testing one runtime component in isolation."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

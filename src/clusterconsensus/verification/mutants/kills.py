@@ -5,8 +5,6 @@ scenarios, a targeted check, random core schedules or simulated clusters. Any fa
 kill. The rule is parsed from the failure message, which starts with it if the check knows the rule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

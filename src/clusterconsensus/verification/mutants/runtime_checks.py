@@ -1,7 +1,5 @@
 """Targeted checks of the runtime: applier, submits, reads, journal writer, startup, envelopes."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from io import BytesIO

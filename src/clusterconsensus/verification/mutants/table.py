@@ -15,8 +15,6 @@ entry has ``caught by`` without ``as RULE``. ``drill`` names a targeted check, a
 journal scenarios. A line that starts with ``#`` begins a section.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ They cover situations that simulated clusters reach too rarely: a power failure 
 joins, two consecutive lost responses to one request, or an undetected bit flip.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

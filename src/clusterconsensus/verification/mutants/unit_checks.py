@@ -5,8 +5,6 @@ drives one real component through the few steps that expose a bug, and raises ``
 the violated rule. The runtime's checks are in ``runtime_checks``.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Callable, Iterator

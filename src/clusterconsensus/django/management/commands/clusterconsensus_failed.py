@@ -1,7 +1,5 @@
 """``manage.py clusterconsensus_failed``: lists the failed tasks of a backend, and reruns them."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The check of a copy against the results that a master has acknowledged (V9)."""
 
-from __future__ import annotations
-
 from clusterconsensus.consensus import events
 from clusterconsensus.runtime.host import Host
 

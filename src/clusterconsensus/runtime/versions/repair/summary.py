@@ -3,8 +3,6 @@
 A report has one field, ``digests``, for every kind of content. Only this module interprets it.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from clusterconsensus.consensus.messages import CompareState, StateReport

@@ -6,8 +6,6 @@ the upgrade of a dependency. So only copies that were computed in the same way t
 the same results, program and packages, and have matched since those last changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from clusterconsensus.consensus.progress import Progress

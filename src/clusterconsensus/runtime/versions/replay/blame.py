@@ -1,7 +1,5 @@
 """Names the methods that may have made two copies differ."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Collection

@@ -5,8 +5,6 @@ The member that receives a call computes its defaults, so a factory may read val
 factory without such variables has the number that it has in releases that count them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import UTC
 from functools import partial

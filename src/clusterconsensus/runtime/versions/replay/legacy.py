@@ -1,7 +1,5 @@
 """The evidence about defaults in a directory of release 0.11.0 or earlier."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from clusterconsensus.machine.defaults.recorded import default_of

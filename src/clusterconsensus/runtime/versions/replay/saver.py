@@ -1,7 +1,5 @@
 """Takes the snapshot that saves what a changed class has made of older data (V12)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

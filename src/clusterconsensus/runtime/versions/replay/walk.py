@@ -4,8 +4,6 @@ The stored checksums of defaults depend on each step, so the types that it knows
 ``fingerprint`` adds all others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import sys

@@ -3,8 +3,6 @@
 Several workers may start it at once, so it imports nothing of the package until it has won.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import resource

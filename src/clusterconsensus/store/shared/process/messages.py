@@ -3,8 +3,6 @@
 The two sides can have different versions. Add fields and messages, but never change one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import glob

@@ -5,8 +5,6 @@ has a problem with them, it asks the workers (``Search``). It makes way only for
 shown that it does not have that problem (``answer``), so an outage elsewhere never restarts it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

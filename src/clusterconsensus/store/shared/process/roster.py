@@ -1,7 +1,5 @@
 """The workers that are attached to the member's process, which decide how long it runs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

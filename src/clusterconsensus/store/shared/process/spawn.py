@@ -1,7 +1,5 @@
 """Starts the member's process from a worker of any application server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
