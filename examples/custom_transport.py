@@ -134,7 +134,7 @@ class UnixTransport:
             reader, peer.writer = await asyncio.open_unix_connection(self._directory / address)
             peer.writer.writelines(peer.waiting)
             await reader.read()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             peer.waiting.clear()
         finally:
             if peer.writer is not None:

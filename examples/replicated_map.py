@@ -163,7 +163,7 @@ def main() -> int:
     except ConsensusError as error:
         logging.error("ended: %s", error)
         return 1
-    except (asyncio.CancelledError, KeyboardInterrupt):
+    except asyncio.CancelledError, KeyboardInterrupt:
         return 0
     return 0
 

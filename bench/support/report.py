@@ -183,7 +183,7 @@ def revision() -> str:
         status = run_process(
             ["git", "status", "--porcelain"], cwd=ROOT, capture_output=True, check=True
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "none"
     return commit.stdout.decode().strip() + ("+changes" if status.stdout.strip() else "")
 

@@ -167,7 +167,7 @@ def read_lines(queue: asyncio.Queue[str | None]) -> None:
             asyncio.run_coroutine_threadsafe(
                 putting, loop
             ).result()  # waits while the queue is full
-        except (RuntimeError, CancelledError):
+        except RuntimeError, CancelledError:
             putting.close()  # the loop has ended
 
     def read() -> None:

@@ -173,7 +173,7 @@ def through_call(printed, annotation):
     codec = MsgpackCodec()
     try:
         call = msgspec.msgpack.encode(["put", parse_arguments([printed]), {}])
-    except (OverflowError, UnicodeError):
+    except OverflowError, UnicodeError:
         return []
     logged = codec.decode_change(screen(machine, codec, call))
     return resolve(machine, logged)[1][0][1:] if logged[0] == "put" else []

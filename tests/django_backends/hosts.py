@@ -120,7 +120,7 @@ class Host(contextlib.ExitStack):
                 client.request("GET", path, headers={"Cookie": cookie})
                 response = client.getresponse()
                 body = response.read()
-            except (ConnectionError, http.client.IncompleteRead):
+            except ConnectionError, http.client.IncompleteRead:
                 return None
         if not body:  # the server died between the head and the body
             return None

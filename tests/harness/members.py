@@ -20,7 +20,7 @@ def has_process(directory):
     try:
         with Path(directory, "workers", "process").open() as claim:
             fcntl.flock(claim, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except BlockingIOError:
         return True

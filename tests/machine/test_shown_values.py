@@ -139,7 +139,7 @@ class Operator:
         """Check a member's values, and return them. In a deploy, it may be waiting for a repair."""
         try:
             values = await self.shops.on(name, methodcaller("read", view, timeout=seconds))
-        except (ReadFailedError, DivergedError):
+        except ReadFailedError, DivergedError:
             if not self.is_mixed and seconds == READ_SECONDS:
                 raise
             return {}

@@ -42,7 +42,7 @@ class Reader:
                     past = Past(machine.disk, DIRECTORY)
                     self.check_entries(past)
                     self.check_calls(past)
-                except (SnapshotError, StorageError):
+                except SnapshotError, StorageError:
                     self.seen["refused"] += 1
                 for kind in ("snapshot", "journal"):
                     self.seen[kind] += any(

@@ -151,7 +151,7 @@ def visit(address, context, dialogue, ending):
     """Connect, and end the connection in one way."""
     try:
         _visit(address, context, dialogue, ending)
-    except (ConnectionError, ssl.SSLError):  # on a busy machine, even in the handshake
+    except ConnectionError, ssl.SSLError:  # on a busy machine, even in the handshake
         assert ending.startswith(("refused", "timed out"))
 
 

@@ -69,7 +69,7 @@ def task_label(payload: Payload) -> TaskLabel | None:
         return TaskLabel(headers["task"], headers.get("id"))
     try:
         return msgspec.json.decode(payload["body"], type=TaskLabel)  # Celery's protocol 1
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return None
 
 
@@ -88,6 +88,6 @@ def seconds_until_due(payload: Payload) -> float | None:
     """
     try:
         eta = datetime.fromisoformat(payload["headers"].get("eta"))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return eta.replace(tzinfo=eta.tzinfo or EARLIEST_ZONE).timestamp() - time.time()

@@ -196,7 +196,7 @@ async def with_whole_body(store: BaseStore, access: StoreAccess, payload: Payloa
     """
     try:
         chunks = msgspec.convert(payload[CHUNKS_FIELD], _Chunks)
-    except (KeyError, msgspec.ValidationError):
+    except KeyError, msgspec.ValidationError:
         return payload
     parts = []
     try:

@@ -74,8 +74,8 @@ async def call_with_progress(
     """Make a membership change that completes when a member has caught up.
 
     Arguments:
-        is_patient: Repeat the change, which is idempotent (M6), after each timeout in which the
-            member has made progress.
+        is_patient: Repeat the change, which is idempotent, after each timeout in which the member
+            has made progress.
         quiet: Show no progress.
 
     Raises:

@@ -37,7 +37,7 @@ def terminal_size() -> ConsoleDimensions | None:
     """Return the terminal's size, or None if standard output is not a terminal."""
     try:
         size = os.get_terminal_size(sys.stdout.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if size.columns <= 0 or size.lines <= 0:  # the terminal's size was never set
         return USUAL_SIZE

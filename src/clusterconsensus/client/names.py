@@ -81,7 +81,7 @@ def split_resolved(address: str) -> tuple[str, Addresses]:
         return address, ()
     try:
         return listed, tuple(map(_parse_numeric, numeric[:-1].split(_OR)))
-    except (ValueError, TransportError):  # a socket's path, or an invalid address
+    except ValueError, TransportError:  # a socket's path, or an invalid address
         return address, ()
 
 

@@ -2,8 +2,8 @@
 
 Every member must be able to decode what another encodes, regardless of its Python version and stack
 depth. The library therefore has its own nesting limit, far below that of any interpreter
-(``nesting``). Members compare the bytes of their results (R9), so equal results must have equal
-bytes in every process (``canonical``).
+(``nesting``). Members compare the bytes of their results, so equal results must have equal bytes in
+every process (``canonical``).
 """
 
 from clusterconsensus.codec.msgpack import MsgpackCodec, result_encoder

@@ -1,8 +1,8 @@
 """The typed encoding of feature level 4, which accepts fewer values than ``models``.
 
 It rejects paths, IP addresses and URLs outside a model, and most sets of these or of models.
-Members compare results and signatures with earlier versions of the library (R9), so results below
-level 5 and the defaults in a signature must keep failing in the same way.
+Members compare results and signatures with earlier versions of the library, so results below level
+5 and the defaults in a signature must keep failing in the same way.
 """
 
 from collections import deque

@@ -46,7 +46,7 @@ def outline(data: memoryview) -> Outline:
     try:
         if len(data) > PIECE_BYTES and len((found := _first_value(data)).data) == len(data):
             return found
-    except (msgspec.DecodeError, IndexError, RecursionError):
+    except msgspec.DecodeError, IndexError, RecursionError:
         pass
     return Outline(data)
 

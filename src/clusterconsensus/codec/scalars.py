@@ -27,7 +27,7 @@ def is_nan(value: Any) -> bool:
 def _is_equal(first: Any, second: Any) -> bool:
     try:
         return bool(first == second)
-    except (ArithmeticError, TypeError, ValueError):  # a signalling NaN, or an array
+    except ArithmeticError, TypeError, ValueError:  # a signalling NaN, or an array
         return not isinstance(first, Number) and repr(first) == repr(second)
 
 

@@ -1,4 +1,4 @@
-"""The master's evidence that a majority did not share its exceptions (V11).
+"""The master's evidence that a majority did not share its exceptions.
 
 A *dissent* is a difference between the results of the master and of a follower with the same
 program, in a range of entries in which the master has raised. The evidence is the checksums that

@@ -1,4 +1,4 @@
-"""The master's record of one follower's copy of the state, and of its comparisons (V3)."""
+"""The master's record of one follower's copy of the state, and of its comparisons."""
 
 import math
 
@@ -21,16 +21,16 @@ class FollowerCopy:
         self.agreed_seq = 0
         """The latest sequence at which its results were equal, for an application's state."""
         self.dissent: Dissent | None = None
-        """The latest difference, if it followed an exception of the master (V11)."""
+        """The latest difference, if it followed an exception of the master."""
         self.is_suspect = False
-        """Whether the follower reports that it should not become master (V11)."""
+        """Whether the follower reports that it should not become master."""
         self.matched_seq = 0
-        """The latest sequence at which the follower's copy was confirmed to be equal (V3)."""
+        """The latest sequence at which the follower's copy was confirmed to be equal."""
         self.matched_at = -math.inf
         self.is_match_partial = False
         """Whether that comparison covered the results, but not the whole state."""
         self.repaired_seq = 0
-        """The snapshot that the follower is installing for a repair, or 0 (V5)."""
+        """The snapshot that the follower is installing for a repair, or 0."""
 
     def on_matched(self, seq: int, now: float, *, is_partial: bool = False) -> None:
         """Record that the follower's copy of the state equalled the master's at ``seq``."""

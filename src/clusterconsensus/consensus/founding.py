@@ -1,4 +1,4 @@
-"""The first entry of a cluster's log (I1, I6)."""
+"""The first entry of a cluster's log."""
 
 from clusterconsensus.consensus.events import Bootstrap
 from clusterconsensus.consensus.log import encode_configuration
@@ -19,5 +19,5 @@ def first_entry(founder: Incarnation, event: Bootstrap) -> Entry:
     seat = Seat(member_id, disk_id, event.address, Standing.VOTER)
     seats = tuple(sorted((seat, *event.others), key=lambda held: held.incarnation))
     payload = encode_configuration(Configuration(seats, 0, event.initial))
-    time = 0.0 if event.others else event.wall_seconds  # one clock is not a majority (R10)
+    time = 0.0 if event.others else event.wall_seconds  # one clock is not a majority
     return Entry.make(1, Ballot(1, founder), EntryKind.CONFIG, time, payload)

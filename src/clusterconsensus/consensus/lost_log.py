@@ -1,4 +1,4 @@
-"""A recovering member's remaining information about its lost log (W4).
+"""A recovering member's remaining information about its lost log.
 
 A promise must reveal any entries that the candidate lacks. A member that lost its log may therefore
 promise only if the candidate lacks none of them, or if all that it lacks are still readable. The

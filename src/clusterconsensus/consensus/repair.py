@@ -1,8 +1,8 @@
 """The master's side of a repair: a fresh snapshot for each quarantined follower (V5).
 
 The master first appends a NOOP. A snapshot that covers it is newer than anything the follower has
-applied or saved, so installing it never moves the follower backwards (I-6). It also shows the state
-as it is in the master's memory now, which an older file may not. ``catchup`` sends the snapshot.
+applied or saved, so installing it never moves the follower backwards. It also shows the state as it
+is in the master's memory now, which an older file may not. ``catchup`` sends the snapshot.
 """
 
 from collections.abc import Callable

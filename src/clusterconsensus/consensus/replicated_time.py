@@ -5,8 +5,8 @@ the last stamp, unless a majority of the voters' clocks is past that time, or sh
 clock therefore cannot make it jump.
 
 If an earlier timestamp is ahead of the clocks, time must neither go back nor stop, so it runs
-slightly slower than real time until they catch up, or until an operator resets it (R12). Its rate
-depends only on the monotonic clock, not on the number of entries.
+slightly slower than real time until they catch up, or until an operator resets it. Its rate depends
+only on the monotonic clock, not on the number of entries.
 
 Followers advance it too, from the latest timestamp in their log. Time therefore passes even if
 masters change too quickly to write anything.

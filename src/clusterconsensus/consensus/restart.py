@@ -42,7 +42,7 @@ class DurableState(msgspec.Struct, frozen=True, kw_only=True):
         snapshot: The newest valid snapshot. The log contains its last entry or starts right after
             it.
         configuration: The snapshot's configuration, with its sequence.
-        recovering: Whether acknowledged entries were lost (W4).
+        recovering: Whether acknowledged entries were lost.
         acquaintances: The members named in the readable parts of a corrupt log.
         lost: What is known of the corrupt log.
         lease_seconds: The maximum duration of a lease granted in an earlier run.

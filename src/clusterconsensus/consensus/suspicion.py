@@ -62,6 +62,6 @@ class Suspicion:
 
 
 def _except(raised: tuple[Raised, ...], others: tuple[Raised, ...]) -> list[Raised]:
-    """Return the exceptions that are not among ``others``. Their texts may differ (R9)."""
+    """Return the exceptions that are not among ``others``. Their texts may differ."""
     places = [(each.seq, each.kind) for each in others]
     return [each for each in raised if (each.seq, each.kind) not in places]

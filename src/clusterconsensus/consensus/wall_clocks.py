@@ -1,4 +1,4 @@
-"""The wall clocks of the other members, as far as a candidate or master knows them (R10).
+"""The wall clocks of the other members, as far as a candidate or master knows them.
 
 A member sends its wall clock with each promise and acknowledgement. The receiver advances that
 reading by its own monotonic clock, so a reading is too low by the time that it spent in transit.

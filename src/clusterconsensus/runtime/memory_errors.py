@@ -1,4 +1,4 @@
-"""Decides whether a ``MemoryError`` of ``apply`` is the result of its change (R8).
+"""Decides whether a ``MemoryError`` of ``apply`` is the result of its change.
 
 No member can tell an absurd allocation from a shortage of its own host. So the error becomes a
 result only where no master can have acknowledged another one.

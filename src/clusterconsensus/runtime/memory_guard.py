@@ -103,7 +103,7 @@ def _watch(ended: threading.Event, kill_timer_armed: threading.Event) -> None:
             if kill_timer_armed.is_set() or _has_memory_limit():
                 kill_timer_armed.set()
                 signal.setitimer(signal.ITIMER_PROF, STUCK_CPU_SECONDS)
-    except (MemoryError, OSError, RuntimeError):  # the last for a lock that cannot be allocated
+    except MemoryError, OSError, RuntimeError:  # the last for a lock that cannot be allocated
         _exit()
 
 

@@ -1,4 +1,4 @@
-"""Tells the other members that an atomic call has run out of memory on its master (R8).
+"""Tells the other members that an atomic call has run out of memory on its master.
 
 A member that has undone the same call waits for that notice, and then has the master's result.
 Without a notice it needs a repair, so a lost one costs only time.

@@ -138,7 +138,7 @@ class BootstrapScenario:
             for machine in self.cluster.up:
                 try:
                     self.acknowledged = max(self.acknowledged, await machine.ask(_add))
-                except (ConsensusError, GoneError):
+                except ConsensusError, GoneError:
                     continue
                 return machine
             await asyncio.sleep(0.05)

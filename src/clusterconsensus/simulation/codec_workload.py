@@ -2,7 +2,7 @@
 
 ``MsgpackCodec`` converts some values: sets arrive as lists, and dates and Decimals as text.
 ``shown`` gives both forms the same text without using the codec. Results contain a set, whose
-iteration order depends on how a member built it (R8).
+iteration order depends on how a member built it.
 """
 
 from collections.abc import Callable, Hashable

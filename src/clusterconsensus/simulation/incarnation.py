@@ -46,7 +46,7 @@ class MemberIncarnation:
         self.replica: Replica | None = None
         self.durable_log = DurableView(DIRECTORY, name.partition("@")[2])
         self.belongs = False
-        """Whether it has acknowledged an entry, so that its cluster id must be durable (D9)."""
+        """Whether it has acknowledged an entry, so that its cluster id must be durable."""
 
     def __str__(self) -> str:
         return self.id

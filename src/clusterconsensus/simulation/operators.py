@@ -305,7 +305,7 @@ class Operators:
         await self.ask(via, action, target, priority=rng.choice((0, 1, 1, 2, 5)))
 
     def _has_last_disk(self, machine: Machine) -> bool:
-        """Return whether wiping a machine would let the listed members form a new cluster (I6)."""
+        """Return whether wiping a machine would let the listed members form a new cluster."""
         seats = self.configuration()
         lives = (each.life for each in self.cluster.machines.values() if each is not machine)
         return self.cluster.members is not None and not any(

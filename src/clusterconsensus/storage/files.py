@@ -10,7 +10,7 @@ disk never causes SIGBUS.
 
 There are three levels of durability. ``pwrite`` alone guarantees nothing. ``datasync`` makes the
 written bytes durable, with the metadata needed to read them. Creating, renaming or removing a file
-is durable only after ``sync_directory`` (C-6).
+is durable only after ``sync_directory``.
 
 While a directory is locked, ``RealFiles`` accesses it through an open descriptor instead of its
 path. Changing the working directory, switching a symlink, mounting over the directory or moving it

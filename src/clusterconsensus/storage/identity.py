@@ -3,7 +3,7 @@
 A member is identified by its id and its disk id (I0). The file ``identity`` stores both, and the
 cluster id once the member has joined. It is small, checksummed and human-readable. It is always
 replaced atomically: written under a temporary name, synced, read back and renamed, and then the
-directory is synced (C-6). It is durable before the member sends any message (D9).
+directory is synced. It is durable before the member sends any message (D9).
 
 The promises in the journal belong to this identity. A journal without an identity is rejected (W6),
 because guessing its owner could let a member vote twice. Likewise, a member that lost its journal
@@ -45,9 +45,9 @@ from clusterconsensus.util.printable import LONGEST_ERROR, printable
 
 FORMAT_VERSION = 1
 RETIRED = "identity.given-up"
-"""The name of the identity file after ``recover`` has retired the directory (M9)."""
+"""The name of the identity file after ``recover`` has retired the directory."""
 SUPERSEDED = "superseded"
-"""Marks a cluster that was bootstrapped by mistake, and holds the reason (I7)."""
+"""Marks a cluster that was bootstrapped by mistake, and holds the reason."""
 DEFAULTS = "defaults"
 """Holds the defaults that a ``Machine`` has given to data which is older than a field."""
 BOOKMARK = "bookmark"
@@ -57,7 +57,7 @@ READMIT_ADVICE = (
     "Start this member on an empty directory, then readmit it: `clusterconsensus member replace "
     "ID ADDRESS`"
 )
-"""The remedy added to errors when a member's promises are lost (W6)."""
+"""The remedy added to errors when a member's promises are lost."""
 
 MAX_IDENTITY_BYTES = 1024 * 1024
 """A larger identity file counts as corrupt."""
@@ -73,10 +73,10 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster, member and disk that a data directory belongs to.
 
     ``cluster_id`` is empty until the member joins a cluster, and then never changes. ``founder`` is
-    set if this member bootstrapped the cluster (I1). ``alone`` records whether it is the only
-    voter, which startup needs if the log is corrupt (W4); None if never recorded. ``lease_seconds``
-    is the longest time for which a master lease may rely on this member after it stops (L2); None
-    in directories of older versions.
+    set if this member bootstrapped the cluster. ``alone`` records whether it is the only voter,
+    which startup needs if the log is corrupt; None if never recorded. ``lease_seconds`` is the
+    longest time for which a master lease may rely on this member after it stops; None in
+    directories of older versions.
     """
 
     format_version: int = FORMAT_VERSION
@@ -191,7 +191,7 @@ def open_directory(
         DirectoryInUseError: the directory is already locked. The message names the process.
         WrongDirectoryError: the directory has another member id, cluster or format version.
         DamagedError: the identity is corrupt, a journal has no identity, or a cluster member has no
-            journal (W6).
+            journal.
         DiskFullError: a new directory could not be written.
         StoragePoisonedError: a write or sync failed.
         StorageError: the path cannot be used: no permission, not a directory.
@@ -384,7 +384,7 @@ def read_identity(files: Files, path: str) -> Identity | None:
     """Return the identity of a directory, even a retired one, or None if it never had one.
 
     Raises:
-        DamagedError: the identity is corrupt or missing, or the journal is missing (W6).
+        DamagedError: the identity is corrupt or missing, or the journal is missing.
         WrongDirectoryError: the identity has another format version.
         StorageError: the directory cannot be read.
     """
@@ -452,7 +452,7 @@ def write_identity(files: Files, path: str, identity: Identity) -> None:
 
 
 def _write(files: Files, path: str, identity: Identity) -> None:
-    """Replace the identity, atomically and durably (D9)."""
+    """Replace the identity, atomically and durably."""
     file, temporary = f"{path}/{IDENTITY}", f"{path}/{IDENTITY}.new"
     data = _encode(identity)
     try:

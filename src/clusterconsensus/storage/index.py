@@ -10,8 +10,8 @@ Compaction drops the points of removed segments. A concurrent read of such a seg
 further entries.
 
 The log holds ``base.seq + 1`` to ``last_seq`` (``Extent``). Entries up to the base were compacted
-or replaced by a snapshot (S4, S6). Only the base's ballot is kept, for log matching. Ballots are
-stored as runs, so memory grows with the number of masters, not entries.
+or replaced by a snapshot. Only the base's ballot is kept, for log matching. Ballots are stored as
+runs, so memory grows with the number of masters, not entries.
 
 ``CompactionPoints`` tracks where a compacted journal may start: at a segment whose START record
 names a preceding entry that is still part of the log.

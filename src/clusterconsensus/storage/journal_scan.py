@@ -73,10 +73,10 @@ class ScanResult(msgspec.Struct, frozen=True):
     """The state recovered by scanning a journal.
 
     The log holds ``base.seq + 1`` to ``last_seq``; a snapshot must cover earlier entries.
-    ``commit_hint`` is the highest sequence known to be committed (W7). ``runs`` holds
+    ``commit_hint`` is the highest sequence known to be committed. ``runs`` holds
     ``(first sequence, ballot)`` for each ballot change, and ``configurations`` the CONFIG entries.
     ``clean`` is set if the last write was a clean close, and ``recovering`` if the member is still
-    recovering from corruption (W4).
+    recovering from corruption.
     """
 
     promised: Ballot
@@ -218,7 +218,7 @@ class Scan:
                 f"{missing}: is missing, and with it sequences up to {self.log.base.seq} of the log"
             )
         self.commit_hint = max(self.commit_hint, self.log.base.seq)
-        if self.commit_hint > self.log.last_seq:  # C-7
+        if self.commit_hint > self.log.last_seq:  # a torn write cannot lose committed entries
             raise DamagedError(
                 f"{self._directory}: sequences up to {self.commit_hint} are known to be "
                 f"committed, but the journal ends with sequence {self.log.last_seq}"
@@ -287,7 +287,7 @@ class Scan:
     def _find_later_write(
         self, segment: Segment, reader: RecordReader, seed: int, at: int, used: int
     ) -> str:
-        """Look for a record of a later write, which proves that offset ``at`` was durable (W3).
+        """Look for a record of a later write, which proves that offset ``at`` was durable.
 
         Return a description of the record, or "" if there is none.
         """

@@ -121,7 +121,7 @@ def directory_holder(path: str) -> str:
     """Return ``UNKNOWN_HOLDER`` if a directory is locked, or else ""."""
     try:
         directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return ""
     try:
         return "" if _lock_directory(directory, shared=True) else UNKNOWN_HOLDER

@@ -5,7 +5,7 @@ first missing segment.
 
 Segments also hold entries that a later master has replaced, and entries that never committed. An
 entry is therefore held back until there is *proof* that it is committed: a later batch's commit
-index, or a snapshot or a checkpoint of that very entry or of a later one in the same log (I-3).
+index, or a snapshot or a checkpoint of that very entry or of a later one in the same log.
 """
 
 import contextlib
@@ -204,7 +204,7 @@ class CommittedEntries:
         return start is None or (start.number, start.chain) == self._last_write
 
     def _check_end(self, number: int, offset: int) -> None:
-        """Note corruption, unless a segment's valid batches end at the log's last write (W3)."""
+        """Note corruption, unless a segment's valid batches end at the log's last write."""
         path = segment_path(self._directory, number)
         if not self._has_valid_header(number):
             self._note_damage(f"{path} is truncated, or its header is corrupt", is_at_end=True)

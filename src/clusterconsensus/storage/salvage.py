@@ -3,20 +3,20 @@
 *The promise.* Lost entries can be fetched from other members, but the promise cannot, and a member
 that forgot it could vote twice. It is recovered as the highest ballot in any valid record, provided
 that no higher one can be hidden. Every TRAILER and START repeats the promise, so only corruption
-after the *last* of them can hide one (W6). An apparently torn final write is treated as
-unacknowledged, as at every startup (W3).
+after the *last* of them can hide one. An apparently torn final write is treated as unacknowledged,
+as at every startup.
 
 The new journal is one segment with the next number, created under a temporary name. Once its rename
 is durable, its ANCHOR supersedes all earlier segments. Until then the corrupt journal is untouched.
 
-*The membership and the end of the log* (W4). Gaps are detectable, because each batch records its
-number and record count, and each segment records where the previous one ended. After the last gap
-every entry is known; before it, only the log ends recorded in trailers.
+*The membership and the end of the log*. Gaps are detectable, because each batch records its number
+and record count, and each segment records where the previous one ended. After the last gap every
+entry is known; before it, only the log ends recorded in trailers.
 
 If the journal was corrupted again during recovery, there are several log ends, and the highest is
 used. It covers everything that this member helped to commit: an acknowledgement counts only if the
-log reaches an entry of the master's own ballot (R5), and a log that ends at least as high contains
-everything committed earlier (E5).
+log reaches an entry of the master's own ballot, and a log that ends at least as high contains
+everything committed earlier.
 """
 
 from collections import deque

@@ -4,7 +4,7 @@ A segment is zero-filled and synced before use, so that appends only overwrite e
 Their syncs then need no metadata update, and a full disk is detected during allocation instead of
 during an append. If writes are so large that zero-filling costs more than it saves, the space is
 only *reserved*, which also reads as zeros. A segment is created under a temporary name, synced and
-renamed, and its directory is synced (D8, C-6), so a file with a segment's name is always complete.
+renamed, and its directory is synced (D8), so a file with a segment's name is always complete.
 
 Preallocation is I/O-intensive, so it can be done in slices between appends.
 
@@ -12,7 +12,7 @@ The segments of a replaced, corrupt journal are *set aside* under another name u
 recovered.
 
 A closed segment never changes and may go unread for a long time. *Scrubbing* rereads it to find
-corruption while repair is still possible (W8). A segment is intact if it has a START, every record
+corruption while repair is still possible. A segment is intact if it has a START, every record
 matches the checksum chain, and the next segment's START continues that chain; bytes after its last
 batch are then padding. The header is checked too, because otherwise only a restart would read it.
 """

@@ -1,4 +1,4 @@
-"""Choosing the floor for the fencing tokens of a restored cluster (R11).
+"""Choosing the floor for the fencing tokens of a restored cluster.
 
 Nothing records how far the lost cluster got, or whether the same backup was restored before. The
 only thing that all of them share is the wall clock, so the floor is the time in microseconds. A

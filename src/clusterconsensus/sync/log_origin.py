@@ -18,7 +18,7 @@ def handle_at_call_site(logger: logging.Logger, record: logging.LogRecord) -> No
     """Pass a record to its handlers, from a function with the record's file, name and line."""
     try:
         call = _call_site(record.pathname, record.funcName, record.lineno, record.module)
-    except (TypeError, ValueError):  # a record of ``makeLogRecord`` need not have a call site
+    except TypeError, ValueError:  # a record of ``makeLogRecord`` need not have a call site
         logger.handle(record)
     else:
         # Some handlers skip a fixed number of frames, of which ``logger.info`` would add two.

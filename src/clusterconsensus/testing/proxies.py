@@ -74,7 +74,7 @@ class CorruptingProxy:
                 for way in directions:
                     way.cancel()
                 await asyncio.gather(*directions, return_exceptions=True)
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass  # the target is down, or ``close`` was called
         finally:
             self._passing.discard(task)

@@ -164,7 +164,7 @@ class Attachment:
             )
 
     def disconnected(self, member: Member) -> None:
-        """Notify the receiver that a member's process is down (E13)."""
+        """Notify the receiver that a member's process is down."""
         if not self.is_live:
             return
         self._endpoint.counters.disconnects += 1

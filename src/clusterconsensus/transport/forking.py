@@ -1,7 +1,7 @@
 """Keeps a member's sockets out of forked children, whichever event loop they belong to.
 
 A child that outlives its parent, such as the worker of a process pool, would keep the port in use,
-and keep open the connections whose end shows peers and clients that the parent is gone (E13).
+and keep open the connections whose end shows peers and clients that the parent is gone.
 """
 
 import os

@@ -18,12 +18,12 @@ dial fails, messages older than ``STALE_SECONDS`` are dropped.
 **The wrong process.** A name can lead to another member, or to a process without the cluster, for
 as long as a cache keeps an old address. Each listener therefore reports its member's id. While
 messages are sent on a channel with such an ``obstacle``, the connection is replaced periodically,
-which looks the name up again. Another member still gets them, because it answers discovery (I2).
+which looks the name up again. Another member still gets them, because it answers discovery.
 
-**Failure detection (E13).** Each cluster with a channel to the peer receives ``disconnected`` on
-EOF or reset, when a dial is refused (at most once per attempt), and when the peer rejects the
-cluster or the connection. Timeouts, unreachable networks and unknown names prove nothing and are
-not reported. Neither is a failed TLS handshake, which shows that a process is running.
+**Failure detection.** Each cluster with a channel to the peer receives ``disconnected`` on EOF or
+reset, when a dial is refused (at most once per attempt), and when the peer rejects the cluster or
+the connection. Timeouts, unreachable networks and unknown names prove nothing and are not reported.
+Neither is a failed TLS handshake, which shows that a process is running.
 """
 
 import asyncio
@@ -156,7 +156,7 @@ class SocketConnection(Connection):
         self.transport.abort()
 
     def eof_received(self) -> bool:
-        """Abort: the peer has exited or is closing, so it would never read buffered data (E13)."""
+        """Abort: the peer has exited or is closing, so it would never read buffered data."""
         self.transport.abort()
         return False
 
@@ -498,7 +498,7 @@ class Peer:
         """Log a failed connection or dial, and schedule the next attempt.
 
         Arguments:
-            news: Whether the failure shows that the remote process is down (E13).
+            news: Whether the failure shows that the remote process is down.
             is_routine: Whether the failure is normal when a member stops; it is then logged at
                 debug level.
             must_redial: Redial even if nothing is queued, to check whether the process is running.
@@ -541,7 +541,7 @@ class Peer:
             self.report_down()
 
     def report_down(self) -> None:
-        """Notify every cluster that the process at this address is down (E13)."""
+        """Notify every cluster that the process at this address is down."""
         for channel in list(self.channels.values()):
             channel.attachment.disconnected(channel.member)
 

@@ -4,8 +4,8 @@ Each cluster that two processes share has its own channel. Channels are served r
 busy cluster delays the others by only a small share of a write, not by its entire backlog.
 
 A full queue drops the *oldest* messages of the fullest channel. Newer messages supersede them (a
-later ballot or commit sequence), the receiver's reply reveals gaps so that they are refilled (R3),
-and old messages would be rejected anyway. Stale messages to an unreachable peer are dropped for the
+later ballot or commit sequence), the receiver's reply reveals gaps so that they are refilled, and
+old messages would be rejected anyway. Stale messages to an unreachable peer are dropped for the
 same reason. Messages are never truncated.
 """
 

@@ -8,8 +8,8 @@ Its roles are DNS names among the subject alternative names, which every TLS lib
   ``admin`` (``calls.Permission``).
 
 A certificate may have several such names. Host names and IP addresses in it are ignored, because a
-member's identity does not depend on its location (I5). ``.internal`` is reserved for private use,
-so no public CA signs these names.
+member's identity does not depend on its location. ``.internal`` is reserved for private use, so no
+public CA signs these names.
 
 **For transport authors.** Call ``check_protection`` on every address before using it. Use the
 object returned by ``for_members``, which does not load a new certificate that peers would reject.
@@ -439,7 +439,7 @@ def _load_skipped_cas(context: ssl.SSLContext, data: bytes) -> tuple[list[bytes]
             if der not in loaded:
                 context.load_verify_locations(cadata=der)
             usable.append(der)
-        except (ssl.SSLError, ValueError):
+        except ssl.SSLError, ValueError:
             corrupt.append(position)
     return usable, corrupt
 

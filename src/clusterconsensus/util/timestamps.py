@@ -63,7 +63,7 @@ def parse_timestamp(text: str) -> float | None:
                 return None
             try:
                 times = _unix_times(_wall_time(fields), fields)
-            except (ValueError, OverflowError, OSError):
+            except ValueError, OverflowError, OSError:
                 return None
             if len(times) == 1:
                 return times.pop()

@@ -44,7 +44,7 @@ class Browser:
                 client.request(method, path, body, headers)
                 response = client.getresponse()
                 text = response.read().decode()
-            except (ConnectionError, http.client.IncompleteRead):
+            except ConnectionError, http.client.IncompleteRead:
                 return NO_RESPONSE
         for header in response.headers.get_all("Set-Cookie", ()):
             self.cookies |= {name: each.coded_value for name, each in SimpleCookie(header).items()}

@@ -74,7 +74,7 @@ class Host:
                 web.request(method, path)
                 response = web.getresponse()
                 body = response.read()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return None
         assert response.status in (200, 201, 429, 503), body
         return None if response.status == 503 else (response.status, json.loads(body))

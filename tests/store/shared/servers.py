@@ -27,5 +27,5 @@ def get(address, path="/"):
         try:
             client.request("GET", path)
             return client.getresponse().read().decode()
-        except (ConnectionError, http.client.IncompleteRead):
+        except ConnectionError, http.client.IncompleteRead:
             return None

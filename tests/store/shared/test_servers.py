@@ -90,7 +90,7 @@ def load(name, mode, server, address, log):
                 client.request("GET", "/")
                 response = client.getresponse()
                 body = response.read()
-            except (ConnectionError, http.client.IncompleteRead):  # starting or reloading
+            except ConnectionError, http.client.IncompleteRead:  # starting or reloading
                 assert server.poll() is None
                 return None
         assert response.status == 200, body

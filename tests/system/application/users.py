@@ -134,7 +134,7 @@ class Users:
                 asked = time.time()
                 try:
                     watch.results.append(Result(asked, (await anext(summaries)).model_dump()))
-                except (ApplyError, QueryError):
+                except ApplyError, QueryError:
                     raise
                 except ConsensusError:  # an outage, after which the same watch resumes
                     continue

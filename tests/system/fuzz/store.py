@@ -78,5 +78,5 @@ async def feed_snapshot(data):
     space = state.space
     try:
         state.install(io.BytesIO(data))
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         assert state.space is space

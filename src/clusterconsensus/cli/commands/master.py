@@ -71,7 +71,7 @@ async def elect(admin: AdminClient, *, as_json: bool) -> int:
     """Start an election on each member in turn until one wins, and print the master.
 
     Unreachable members come after the others, and diverged members last, because their state
-    replaces the acknowledged one (V6).
+    replaces the acknowledged one.
 
     Raises:
         ElectionError: no member could be elected.

@@ -84,7 +84,7 @@ def _run(options: Options, view: View, show: Callable[[Report], None]) -> int:
             sys.stdout.write(msgspec.json.encode({"error": str(error)}).decode() + "\n")
         print(f"clusterconsensus demo: {error} (seed {seed})", file=sys.stderr)
         return COULD_NOT_RUN
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         print("clusterconsensus demo: interrupted; all processes have ended", file=sys.stderr)
         return INTERRUPTED
     finally:

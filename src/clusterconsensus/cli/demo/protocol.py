@@ -173,5 +173,5 @@ async def request_once(port: int, request: AnyRequest, timeout: float) -> AnyRes
                 return await connection.ask(request)
             finally:
                 connection.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return None

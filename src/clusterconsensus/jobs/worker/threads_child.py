@@ -3,10 +3,7 @@
 The parent replaces this process with a *successor* if a job *hangs*, which means that it still runs
 ``HANG_SECONDS`` after its time limit, or if a job *blocks* the process, so that the reports cease.
 
-A *job* handles one entry of a queue, or one *tick*: a due run of a schedule. Its *claim* reserves
-that work in the store, and expires unless the job's process renews it. After that process has died,
-another one *settles* the claim: it counts a failed try, or releases the work. A *loop* runs the
-jobs of one queue or schedule, one after another.
+A *loop* runs the jobs of one queue or schedule, one after another.
 """
 
 import contextlib

@@ -4,10 +4,8 @@ No thread of a process can act while a job holds the interpreter lock, so this t
 process. The worker command becomes this script, which keeps its process id and imports only the
 standard library, and runs again as its child. ``threads_child`` is the other end of their socket.
 
-A *job* handles one entry of a queue, or one *tick*: a due run of a schedule. Its *claim* reserves
-that work in the store, and expires unless the job's process renews it. After that process has died,
-another one *settles* the claim: it counts a failed try, or releases the work. The child is
-*blocked* when a job keeps it from reporting, and its *successor* is the child that replaces it.
+The child is *blocked* when a job keeps it from reporting, and its *successor* is the child that
+replaces it.
 
 The child sends lines of JSON, at least every ``BEAT_SECONDS``: ``runs`` has changes of its running
 jobs, ``ticks`` has the claims of further ticks that a successor must repeat, and ``replace_in``

@@ -1,6 +1,6 @@
 """Undoes the calls of an atomic ``Machine`` that raise.
 
-The invariant: before a call gets hold of an object of the state, the journal has saved that object
+The invariant: before a call gets hold of an object of the state, the undo log has saved that object
 and all that it reaches, except what an annotation declares immutable. A call gets objects only from
 ``self`` (``scopes``), and from the view of a table, which never hands out the dict itself.
 """

@@ -12,6 +12,7 @@ A field that a call omits keeps its value in one of three ways:
 
 A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic. A
 *hook* is code that runs when a record is built, such as a validator or ``__post_init__``. *Plain
-data* is what a codec decodes: dicts, lists and scalars. A *group* is the calls that a member
-submits together. An *attachment* holds the defaults that are logged in full beside one call.
+data* is what a codec decodes: dicts, lists and scalars. A value is *given* if it is in the call's
+plain data. A *group* is the calls that a member submits together. An *attachment* holds the
+defaults that are logged in full beside one call.
 """

@@ -5,10 +5,6 @@ For example, version 1 of a class declares ``Order.count = 1`` and logs a call w
 version that received the call is the *writer*, and its defaults are called *old*. A default is
 *exact* if its encoding restores the very same value, including its type.
 
-A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic. A
-*hook* is code that runs when a record is built, such as a validator. *Plain data* is what a codec
-decodes: dicts, lists and scalars. A value is *given* if it is in the call's plain data.
-
 Adding the old default to the data is not always enough: a record converts and validates a given
 value, and a model marks it as set. So such a record is built here and then corrected. If it could
 still differ from the writer's record, the call is refused.

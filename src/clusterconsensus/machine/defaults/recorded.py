@@ -1,8 +1,6 @@
 """Records the defaults of the version that received a call, once for each group of calls.
 
-A *group* is the calls that a member submits together. Another version of the class reads these
-defaults to give omitted fields their original values. A *record* is a value with named fields, such
-as a dataclass; a *model* is a record of pydantic.
+Another version of the class reads these defaults to give omitted fields their original values.
 
 A default is in the method's ``Signature`` if that describes it fully, and otherwise in its
 ``Defaults``, perhaps as unknown. That suffices for plain constants. Other defaults are attached to

@@ -3,10 +3,8 @@
 A member adds computed defaults to a call before it logs the call. These functions check that the
 method still receives the same arguments, and that every member would compute the same ones.
 
-A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic.
-*Plain data* is what a codec decodes: dicts, lists and scalars. An *option* is a deque's ``maxlen``
-or a defaultdict's factory. To *observe* a function is to run it under a profiler, which finds its
-calls of clocks and random numbers.
+An *option* is a deque's ``maxlen`` or a defaultdict's factory. To *observe* a function is to run it
+under a profiler, which finds its calls of clocks and random numbers.
 """
 
 import sys

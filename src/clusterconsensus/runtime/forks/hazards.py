@@ -44,5 +44,5 @@ def fork_hazard() -> str:
 def _is_harmless(task: int) -> bool:
     try:
         return Path(f"/proc/self/task/{task}/comm").read_bytes().startswith(HARMLESS_THREADS)
-    except (FileNotFoundError, ProcessLookupError):  # the thread has just ended
+    except FileNotFoundError, ProcessLookupError:  # the thread has just ended
         return True

@@ -93,7 +93,7 @@ class ExpectedMember:
 
 
 def listen_seconds(parts: MemberComponents) -> float:
-    """Return how long a lone member listens for an existing cluster before it bootstraps (I7).
+    """Return how long a lone member listens for an existing cluster before it bootstraps.
 
     There is no wait on loopback addresses, where tests create clusters often.
     """
@@ -159,7 +159,7 @@ class Bootstrap:
         self._max_response_age = max_response_age
         """For how many seconds a response to a probe counts as current."""
         self._listen_until = host.clock() + listen_seconds(host.parts)
-        """Until when a lone member listens for an existing cluster (I7)."""
+        """Until when a lone member listens for an existing cluster."""
         self.obstacle = ""
         """Why this member has no cluster yet."""
         self._logged: set[str] = set()
@@ -232,7 +232,7 @@ class Bootstrap:
         """Return whether a member that is alone on its list may bootstrap; if not, record why.
 
         It first listens for a while. If an existing cluster contacts it, the member has lost its
-        disk, and must not create a second cluster (I7).
+        disk, and must not create a second cluster.
         """
         parts = self._parts
         if (sought_by := parts.envelopes.sought_by) is not None:

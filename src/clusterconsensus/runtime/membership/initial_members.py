@@ -135,7 +135,7 @@ class Roster:
         The probe is remembered by its nonce, which the response repeats.
         """
         if not self._last_nonce:
-            # Start at random, so that a late response to an earlier run never matches (C-25).
+            # Start at random, so that a late response to an earlier run never matches.
             self._last_nonce = self._parts.environment.chance.getrandbits(48)
         self._last_nonce += 1
         now = self._clock()

@@ -82,7 +82,7 @@ class Leadership:
         return self.changed_at if self._host.leader is None else None
 
     def holds_lease(self) -> bool:
-        """Return whether this member may serve a read now without a round trip (L2).
+        """Return whether this member may serve a read now without a round trip.
 
         It must be master, hold an unexpired lease, and have applied all committed entries.
         """

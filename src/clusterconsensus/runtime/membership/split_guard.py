@@ -65,7 +65,7 @@ class SplitGuard:
         if not self._has_always_been_alone():
             return
         if isinstance(message, Accept):
-            self._stop(peer, cluster_id)  # a master has the support of a majority (E9)
+            self._stop(peer, cluster_id)  # a master has the support of a majority
         else:
             self.on_contact(peer, cluster_id)
 
@@ -94,7 +94,7 @@ class SplitGuard:
         confirmations = sum(
             (response.cluster_id, member.id) in self._foreign_members for member in response.members
         )
-        # Half suffices (I7). This member is among the listed ones, and never confirms.
+        # Half suffices, because this member is among the listed ones, and never confirms.
         if 2 * confirmations >= len(response.members):
             self._stop(peer, response.cluster_id)
 

@@ -1,8 +1,8 @@
 """Tracking of the cluster that this member belongs to, and of its configuration.
 
 A member has no cluster until a master adds it. It persists the cluster id before accepting the
-first entry (D9). From then on the core reports each configuration. A committed configuration
-without this member removes it permanently (M8).
+first entry. From then on the core reports each configuration. A committed configuration without
+this member removes it permanently.
 """
 
 import asyncio
@@ -107,7 +107,7 @@ class MembershipTracker:
         self._too_old: WeakKeyDictionary[Progress, tuple[int, str]] = WeakKeyDictionary()
         """For each follower whose release was refused, its last accepted round and the reason."""
         self.removed: RemovedError | None = None
-        """The error that calls fail with once this member has been removed (M8)."""
+        """The error that calls fail with once this member has been removed."""
 
     def start(self) -> None:
         """Restore the removed status, if any, and announce this member to its peers."""
@@ -121,7 +121,7 @@ class MembershipTracker:
                 self._messenger.send(name, messages.Identify(nonce=0))
 
     def feature_level(self) -> int:
-        """Return the feature level in use, which does not fall while a member is down (R8).
+        """Return the feature level in use, which does not fall while a member is down.
 
         The master computes it from the members' reports, and announces it to the followers, which
         store it as ``cluster_level``.
@@ -144,7 +144,7 @@ class MembershipTracker:
         return (member_id_of(local.master_ballot.owner),) if is_held else ()
 
     def refuses_release(self, source: Incarnation, sender: Member, ack: messages.Accepted) -> bool:
-        """Return whether an acknowledgement's sender is too old, and report it if so (R8)."""
+        """Return whether an acknowledgement's sender is too old, and report it if so."""
         master = self._parts.replica.master
         if ack.level >= max(OLDEST_MEMBER_LEVEL, master.logged_level):
             return False
@@ -167,7 +167,7 @@ class MembershipTracker:
     # -- joining
 
     def on_identify(self, source: Incarnation, message: messages.Identify) -> None:
-        """Respond to an identity request (I2), which this member may have sent to itself."""
+        """Respond to an identity request, which this member may have sent to itself."""
         response = messages.Identity(message.nonce, self._envelopes.cluster_id)
         if source == self._envelopes.name:
             self._host.post(events.Received(source, response))
@@ -192,9 +192,9 @@ class MembershipTracker:
             self._join_sponsor.on_ask(source, message)
 
     def join(self, cluster_id: str, then: events.Event | None = None) -> None:
-        """Persist the id of the cluster that has added this member (D9, I1).
+        """Persist the id of the cluster that has added this member.
 
-        The id comes from a master, or from a candidate in a newly bootstrapped cluster (I6).
+        The id comes from a master, or from a candidate in a newly bootstrapped cluster.
 
         Arguments:
             then: An event to post afterwards. Other messages are dropped meanwhile; their senders
@@ -208,7 +208,7 @@ class MembershipTracker:
         self._adopt_cluster_id(cluster_id, join, f"joined cluster {cluster_id}")
 
     def create_cluster(self, others: tuple[Seat, ...]) -> None:
-        """Create a new cluster with this member and ``others`` as voters (I6).
+        """Create a new cluster with this member and ``others`` as voters.
 
         Nothing happens if this member has already done so, or is saving a cluster id right now. An
         interrupted bootstrap that wrote no entry resumes with the same cluster id.
@@ -291,7 +291,7 @@ class MembershipTracker:
         """Persist whether this member is the only voter, outside the log.
 
         A member that finds its log corrupt at startup needs to know this. It can recover from other
-        voters (W4), but the only voter must refuse to start.
+        voters, but the only voter must refuse to start.
 
         Does nothing without a configuration, or if the value is already recorded.
         """
@@ -329,7 +329,7 @@ class MembershipTracker:
     # -- removal
 
     def on_removed(self) -> None:
-        """Handle this member's removal: fail all pending and future requests (M8)."""
+        """Handle this member's removal: fail all pending and future requests."""
         if self.removed is not None:
             return
         name = self._parts.member.id

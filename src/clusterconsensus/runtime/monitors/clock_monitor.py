@@ -1,4 +1,4 @@
-"""Detection of wall clocks that differ from the replicated clock (R10)."""
+"""Detection of wall clocks that differ from the replicated clock."""
 
 from collections.abc import Collection, Mapping
 

@@ -49,7 +49,7 @@ class MembershipRequest(AwaitedRequest):
 
 
 class MembershipRequests(PendingRequests[MembershipRequest]):
-    """One member's pending membership changes. They are idempotent (M6)."""
+    """One member's pending membership changes. They are idempotent."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(host, host.first_number)

@@ -1,4 +1,4 @@
-"""The pending changes of this member's application (X1 to X5).
+"""The pending changes of this member's application (X3).
 
 Each change is stored in ``_pending`` under its request number. At the start of a driver iteration,
 unsent changes are grouped and sent to the master. A change allocates only its table entry and the
@@ -440,8 +440,8 @@ class SubmitQueue:
         """Handle a locally applied entry that shows that this member's session has ended.
 
         Entries are applied in order, so the other pending requests were never executed, and are
-        resent in a new session (X2). Requests that were applied here, were passed to ``retry`` or
-        may be covered by an installed snapshot fail with an unknown outcome instead.
+        resent in a new session. Requests that were applied here, were passed to ``retry`` or may be
+        covered by an installed snapshot fail with an unknown outcome instead.
         """
         unexecuted = {number for number in self._pending if number >= self._executed_below}
         self._expire_session(unexecuted - self._retried - self._maybe_executed)

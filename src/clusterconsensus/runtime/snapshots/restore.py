@@ -3,14 +3,14 @@
 Four situations are resolved before any stored data is used:
 
 * The member crashed after storing a master's snapshot but before discarding its log. Renaming the
-  snapshot file was the commit point (S4), so the log is discarded now.
+  snapshot file was the commit point, so the log is discarded now.
 * The newest snapshot is corrupt. The previous snapshot and the log after it contain everything,
-  because the log is never compacted beyond the *older* of the two (S6).
+  because the log is never compacted beyond the *older* of the two.
 * The journal is corrupt, starts after the newest valid snapshot, or lacks committed entries. The
   member has lost acknowledged data. It quarantines the corrupt files and starts a new journal at
-  that snapshot, with its old promise and without a vote (W4). A sole voter has no peer to recover
-  from and refuses to start; ``clusterconsensus recover`` shows what can be saved.
-* The promised ballot is unreadable. This incarnation is lost and refuses to start (W6).
+  that snapshot, with its old promise and without a vote. A sole voter has no peer to recover from
+  and refuses to start; ``clusterconsensus recover`` shows what can be saved.
+* The promised ballot is unreadable. This incarnation is lost and refuses to start.
 
 Everything here blocks and runs on a worker.
 """
@@ -149,8 +149,8 @@ def _align_with_snapshot(
 def _remains(files: Files, path: str, identity: Identity) -> SalvageResult:
     """Read the configuration and the log's end from the files of a corrupt journal.
 
-    They show which peers to ask whether this member was removed (M8), and which candidates it may
-    support (W4). The result is empty if the files cannot be read.
+    They show which peers to ask whether this member was removed, and which candidates it may
+    support. The result is empty if the files cannot be read.
     """
     with contextlib.suppress(OSError):  # best effort: the corruption is reported either way
         return read_remains(files, path, identity.disk_id)

@@ -9,7 +9,7 @@ Only a timer is active between slices. A longer pause between passes keeps a sma
 being reread constantly.
 
 A member that has resumed from a bookmark has not read its snapshots. It verifies them at once, in a
-faster first pass (S8).
+faster first pass.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The transactions of a ``TransactionalState`` (S8).
+"""The transactions of a ``TransactionalState``.
 
 ``committer`` writes the marks and bookmarks, and commits. ``commit_schedule`` finds the moments
 between entries for commits and reads. Such a state is also a ``DiskState``, so

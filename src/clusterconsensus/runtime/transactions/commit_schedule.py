@@ -1,4 +1,4 @@
-"""Finds the moments, between two entries, at which a ``TransactionalState`` is committed (S8).
+"""Finds the moments, between two entries, at which a ``TransactionalState`` is committed.
 
 Under load, every slice may end inside an entry. A commit that is due, and a read, therefore make
 the next slice end with the current entry.

@@ -1,4 +1,4 @@
-"""The steps with which a closing member preserves the acknowledged results (V4, V9).
+"""The steps with which a closing member preserves the acknowledged results.
 
 A follower applies the entries that it has acknowledged, and checks its results. If all members stop
 for a deploy, the next version would otherwise compute them again, and no running member could tell

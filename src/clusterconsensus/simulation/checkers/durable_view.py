@@ -46,7 +46,7 @@ class DurableView:
         self.path = segment_path(directory, 1)
         """The file that holds the last unit."""
         self.last_write = HEADER_BYTES
-        """The offset of the last write. Corruption after it looks like a torn write (W3)."""
+        """The offset of the last write. Corruption after it looks like a torn write."""
 
     def read(self, disk: Disk) -> None:
         """Parse the units on the disk that have not been seen yet. Unsynced units may have survived

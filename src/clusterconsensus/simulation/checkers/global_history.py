@@ -60,14 +60,14 @@ class GlobalHistory:
         self.granted: dict[Ballot, set[Incarnation]] = {}
         """The members that promised each ballot."""
         self.acknowledged: dict[Incarnation, dict[Ballot, Position]] = {}
-        """The highest position that each member acknowledged in each ballot (W5)."""
+        """The highest position that each member acknowledged in each ballot."""
         self.intact: set[tuple[Incarnation, Ballot]] = set()
         """Pairs of member and ballot in which the member acknowledged while not recovering."""
         self.asked: dict[Ballot, Position] = {}
         """For each ballot, the last log position that its candidate announced."""
         self.leases: dict[Incarnation, float] = {}
         self.slowest_time = SLOWEST_TIME
-        """The minimum rate of replicated time while it is ahead of the wall clocks (R10)."""
+        """The minimum rate of replicated time while it is ahead of the wall clocks."""
 
     def found(self, entry: Entry) -> None:
         """Record an entry that is already committed when the cluster is created."""
@@ -100,7 +100,7 @@ class GlobalHistory:
         """Return the voters that hold an entry durably, in the log or in a snapshot.
 
         Voters that acknowledged and then lost the entry count too, because they cannot vote until
-        they have recovered it (W4).
+        they have recovered it.
         """
         members = self.members
         return [

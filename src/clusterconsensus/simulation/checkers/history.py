@@ -1,4 +1,4 @@
-"""The history of client calls and results: the input of the linearizability check (I-16).
+"""The history of client calls and results: the input of the linearizability check.
 
 Each call is one operation, with its invocation time, return time and outcome. Many events share one
 instant of virtual time, so invocations and returns also take a *step* from a shared counter.
@@ -6,8 +6,7 @@ Operation A precedes B exactly if ``A.returned_step < B.invoked_step``. If neith
 other, they are concurrent and may have taken effect in either order.
 
 A missing outcome is not a failure. A pending call, or one with an unknown outcome, may take effect
-at any time after its invocation, or never. A call reported as *not applied* must never take effect
-(X4).
+at any time after its invocation, or never. A call reported as *not applied* must never take effect.
 """
 
 import math

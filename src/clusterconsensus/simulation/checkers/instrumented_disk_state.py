@@ -1,4 +1,4 @@
-"""Lets a checker observe a ``DiskState``, also while its member resumes from a bookmark (S8)."""
+"""Lets a checker observe a ``DiskState``, also while its member resumes from a bookmark."""
 
 import contextlib
 from collections.abc import Callable, Iterable

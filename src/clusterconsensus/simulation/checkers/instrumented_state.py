@@ -3,7 +3,7 @@
 Each member's state and codec are wrapped in an ``InstrumentedState``. It prefixes each encoded
 change with the number of the client's operation, so that changes of any workload can be identified.
 It also prefixes each snapshot with the number of changes that it contains, so that any copy can be
-compared with a reference state that applied the same changes (I-14).
+compared with a reference state that applied the same changes.
 
 A replicated class is not wrapped. There, the ``InstrumentedState`` is only the codec, and receives
 its reports from ``observed_machine``.
@@ -191,7 +191,7 @@ class InstrumentedState:
         return head + snapshot if isinstance(snapshot, bytes) else _prefixed(head, snapshot)
 
     def state_digest(self) -> bytes | Iterable[bytes]:
-        """Let members compare their states. Equal ones must have equal snapshots here (I-14)."""
+        """Let members compare their states. Equal ones must have equal snapshots here."""
         return self.snapshot()
 
     def install(self, snapshot: BinaryIO) -> None:

@@ -239,7 +239,7 @@ class InvariantChecker:
 
     def _check_configuration(self, member: Observed) -> None:
         """Check a member's committed configuration after its log was loaded or replaced. The
-        configuration must not come from a discarded log (S4, M1).
+        configuration must not come from a discarded log (S4).
         """
         found = member.local.log.committed_configuration(member.local.commit)
         if member.local.commit and plain(found) != plain(
@@ -333,7 +333,7 @@ class InvariantChecker:
 
     def _check_durable(self, member: Observed, seq: int, ballot: Ballot | None) -> None:
         """Check that the entry a member considers durable really is. Acknowledgements, a master's
-        own vote and applying all depend on it (D3 to D5).
+        own vote and applying all depend on it.
         """
         if seq and (ballot is None or not self.history.holds(member, seq, ballot)):
             held = f"{seq}@{member.durable_log.ballot_at(seq)}"
@@ -407,7 +407,7 @@ class InvariantChecker:
             return
         ballot = ballot or ZERO
         leads = local.leads and ballot == member.running.master.ballot
-        voters = self._seen[member.name].voters_in_force  # not the member's own view (M5)
+        voters = self._seen[member.name].voters_in_force  # not the member's own view
         if len(set(voters)) != len(voters):
             self.fail("I-12", f"a voter counts twice in {voters}")
         holders = self.history.holders(voters, commit, ballot)

@@ -1,6 +1,6 @@
 """Invariants of outgoing messages: a member must not claim more than its disk holds.
 
-This module checks the durability rules (D), promises (I-5), votes of recovering and removed members
+This module checks the durability rules, promises (I-5), votes of recovering and removed members
 (I-19, I-20), and acknowledgements (I-8).
 """
 
@@ -41,7 +41,7 @@ class MessageChecker:
         elif isinstance(message, Accepted):
             self._on_accepted(member, message)
         elif isinstance(message, Probe | Prepare):
-            if message.ballot != ZERO:  # a probe without a ballot is not a candidacy (M8)
+            if message.ballot != ZERO:  # a probe without a ballot is not a candidacy
                 self._on_stands(member, message)
         elif isinstance(message, ProbeReply | Promise):
             if message.refusal is Refusal.NONE:
@@ -90,7 +90,7 @@ class MessageChecker:
 
     def _on_promise_without_log(self, member: Observed, message: Promise) -> None:
         """Check a promise from a member that lost its log. The candidate must have, or be sent, the
-        last entry that the member acknowledged (W4).
+        last entry that the member acknowledged.
         """
         acknowledged = self.history.acknowledged.get(member.name)
         lost = acknowledged[max(acknowledged)] if acknowledged else NOWHERE

@@ -74,7 +74,7 @@ class Rules:
 
     def may_let_lead(self, who: Who, ballot: Ballot, shown: Position, lost: Position) -> None:
         """Check that a member that lost its log votes only for a candidate that has, or is sent,
-        the last lost entry (W4).
+        the last lost entry.
         """
         if shown < lost:
             self.fail("I-19", f"{who} lost {lost}, but promised {ballot} to a candidate without it")

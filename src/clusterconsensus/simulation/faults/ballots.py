@@ -17,8 +17,8 @@ STANDING_STEPS = 0.02
 
 
 def lease_edge(context: FaultContext, rng: Random) -> str:
-    """Partition the master and elect a successor as early as possible, while delayed responses
-    from the followers still reach the old master (L2).
+    """Partition the master and elect a successor as early as possible, while delayed responses from
+    the followers still reach the old master.
     """
     cluster, timeout = context.cluster, context.plan.settings.election_timeout_seconds
     master = context.any_machine(rng, cluster.masters)
@@ -58,7 +58,7 @@ def force_election(context: FaultContext, machines: list[Machine], seconds: floa
 
 
 def twins(context: FaultContext, rng: Random) -> str:
-    """Elect two masters in succession with the same ballot number (E5).
+    """Elect two masters in succession with the same ballot number.
 
     The first is partitioned and collects uncommitted entries until its log is longer than the
     second's. Then the second is killed and the first is reconnected.

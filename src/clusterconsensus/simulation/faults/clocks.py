@@ -13,7 +13,7 @@ def wall_clock(context: FaultContext, rng: Random) -> str:
 
 
 def clock_ahead(context: FaultContext, rng: Random) -> str:
-    """Set all wall clocks ahead for a while, so that entries get future times (R10)."""
+    """Set all wall clocks ahead for a while, so that entries get future times."""
     machines = list(context.cluster.machines.values())
     ahead, seconds = rng.choice((600.0, 86400.0, 1e7)), context.random_duration(rng)
     for machine in machines:

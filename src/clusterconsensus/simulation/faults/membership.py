@@ -76,7 +76,7 @@ def transfer(context: FaultContext, rng: Random) -> str:
 
 def move(context: FaultContext, rng: Random) -> str:
     """Restart one machine or all at new addresses, which may be each other's, then change the
-    membership. Only the restarted processes get the new member list (I5).
+    membership. Only the restarted processes get the new member list.
     """
     cluster = context.cluster
     machines = list(cluster.machines.values())
@@ -103,7 +103,7 @@ def move(context: FaultContext, rng: Random) -> str:
 
 
 def stranger(context: FaultContext, rng: Random) -> str:
-    """Make a foreign cluster with the same name try to add one of the members (I1, I4)."""
+    """Make a foreign cluster with the same name try to add one of the members (I1)."""
     target = context.any_machine(rng, context.cluster.sound_voters())
     if context.operators.wiped:
         return ""  # a member with an empty disk may join any cluster

@@ -46,8 +46,8 @@ def _restart_with(context: FaultContext, machine: Machine, settings: Settings) -
 
 
 def _restart_and_elect(context: FaultContext, machine: Machine, settings: Settings) -> None:
-    """Restart a member after all others have lost contact with the master, so that its vote
-    decides whether a successor is elected (L2).
+    """Restart a member after all others have lost contact with the master, so that its vote decides
+    whether a successor is elected.
     """
     timeout = context.plan.settings.election_timeout_seconds
     masters = context.cluster.masters

@@ -28,7 +28,7 @@ def client_cut(context: FaultContext, rng: Random) -> str:
 
 
 def client_late_response(context: FaultContext, rng: Random) -> str:
-    """Partition a client, and deliver the responses to its last requests late (T2)."""
+    """Partition a client, and deliver the responses to its last requests late."""
     client = _any_client(context, rng)
     last_request, delay = rng.random(), 0.3 * rng.random()
     seconds = 2 * context.random_duration(rng)
@@ -39,7 +39,7 @@ def client_late_response(context: FaultContext, rng: Random) -> str:
 
 
 def stale_member(context: FaultContext, rng: Random) -> str:
-    """Partition a member from its peers or a client, for so long that clients must move (T8)."""
+    """Partition a member from its peers or a client, for so long that clients must move."""
     client = _any_client(context, rng)
     if context.cluster.network.cuts:
         return ""

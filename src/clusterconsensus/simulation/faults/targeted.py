@@ -32,8 +32,8 @@ def configuration_then_cut(context: FaultContext, rng: Random) -> str:
                 context.later(seconds, machine.start)
 
         def lost(source: str, target: str, content: bytes) -> bool:
-            # The member that has the configuration must not be elected, so that another
-            # candidate has to adopt it (E5, E6).
+            # The member that has the configuration must not be elected, so that another candidate
+            # has to adopt it.
             return source == reached and kind_of(content) in ("Probe", "Prepare")
 
         end = context.filter_messages(lost)
@@ -78,8 +78,8 @@ def one_accept(context: FaultContext, rng: Random) -> str:
 
 
 def restart_relay(context: FaultContext, rng: Random) -> str:
-    """Restart a member that is relaying a client's change. The response then reaches a new
-    process, which is relaying a different change by then (X4).
+    """Restart a member that is relaying a client's change. The response then reaches a new process,
+    which is relaying a different change by then.
     """
     after = rng.choice((0.0005, 0.002, 0.005))
     ends = (0.2 + 0.6 * rng.random()) * context.plan.settings.election_timeout_seconds
@@ -106,8 +106,8 @@ def restart_relay(context: FaultContext, rng: Random) -> str:
 
 
 def lost_answer(context: FaultContext, rng: Random) -> str:
-    """Kill all members while a client's change is in flight. The change may have been applied,
-    but no member can report that until the cluster is back (X4).
+    """Kill all members while a client's change is in flight. The change may have been applied, but
+    no member can report that until the cluster is back.
     """
     after = rng.choice((0.001, 0.002, 0.004))
 

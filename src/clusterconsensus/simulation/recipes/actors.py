@@ -162,7 +162,7 @@ class RecipeActors(ABC):
             process.programs.append(process.spawn(program))
 
     async def _keep_lease(self, process: Process) -> None:
-        """Hold a lease at all times, so that every outage tests T2 and T6."""
+        """Hold a lease at all times, so that every outage tests when and why leases end."""
         while not (self.is_over or process.is_closing):
             with contextlib.suppress(ConsensusError):
                 async with process.store.lease(process.rng.choice((3, 5, 10))) as lease:

@@ -92,6 +92,6 @@ def show_data(data: bytes) -> str:
     for head, name in ((HEAD_BYTES, f"#{operation_of(data)} "), (1, "")):
         try:
             return f"{name}{msgspec.msgpack.decode(data[head:])!r}"
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             continue
     return repr(data)

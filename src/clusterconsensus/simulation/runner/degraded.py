@@ -161,6 +161,6 @@ async def serves_read(machine: Machine, seconds: float) -> bool:
     """Return whether a linearizable read on a member succeeds."""
     try:
         await machine.ask(lambda participant: participant.read(lambda _: None, timeout=seconds))
-    except (GoneError, ConsensusError):
+    except GoneError, ConsensusError:
         return False
     return True

@@ -1,4 +1,4 @@
-"""Checks that find bugs in a state machine before they break a cluster (K6).
+"""Checks that find bugs in a state machine before they break a cluster.
 
 A state that is not deterministic, or whose snapshot omits a field, works on one member but makes
 several diverge. These checks apply generated changes to the user's state machine. Each finding

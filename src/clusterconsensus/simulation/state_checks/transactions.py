@@ -157,7 +157,7 @@ class _Database:
         """Apply a change. Return False if that would stop a member, which another check reports."""
         try:
             perform(self._state, self._trial.loaded.codec, step, is_marked=True)
-        except (StateFailedError, MemoryError, SystemExit):
+        except StateFailedError, MemoryError, SystemExit:
             return False
         return True
 

@@ -9,8 +9,8 @@ A killed process loses only its locks and open files. The next process can read 
 from the page cache, but they are still not durable.
 
 The disk can also inject faults: failed operations, a failed sync that drops writes which readers
-still see (C-5), a full disk, flipped bits, overwritten blocks, a rollback to an older image, and
-ignored syncs.
+still see, a full disk, flipped bits, overwritten blocks, a rollback to an older image, and ignored
+syncs.
 
 All randomness comes from the caller's ``random.Random``. A disk is not thread-safe.
 ``verification.journals.crash_states`` enumerates all states that a power failure can leave.

@@ -3,7 +3,7 @@
 Each message is one frame of the real TCP wire format, and the receiver uses the real parser. Each
 ordered pair of machines has at most one connection, opened on first use. A connection preserves
 order unless a fault reorders it, and delivers only to the process that accepted it. When it breaks,
-frames in flight are lost and the sender's participants are notified (E13).
+frames in flight are lost and the sender's participants are notified.
 
 The fault injector sets plain attributes: the fractions of frames that are lost, duplicated,
 reordered, corrupted or delayed, the links that are cut, and the message types that are dropped.
@@ -177,7 +177,7 @@ class Network:
         self._old: list[tuple[Link, int, bytes]] = []
         """A sample of earlier messages, for ``replay``."""
         self._old_submits: list[tuple[Link, int, bytes]] = []
-        """A separate sample of Submit messages, whose duplicates are most dangerous (I-15, X4)."""
+        """A separate sample of Submit messages, whose duplicates are most dangerous."""
         self._seen = 0
         self.machines_off: set[str] = set()
         """The powered-off machines. Connections to them hang instead of being refused."""

@@ -3,7 +3,7 @@
 A member with a hung disk, or one that is receiving a snapshot, still forwards changes to the
 master. Its waiters therefore keep their leases, while its watches miss the release that they wait
 for. To avoid blocking every later waiter in the cluster, they poll the master until the member has
-caught up (T7). The responses to their renewals drive the polling, so it needs no timer.
+caught up. The responses to their renewals drive the polling, so it needs no timer.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """The watches of a ``StoreClient``: the position and the unread events of each.
 
 The position is the only state that a watch needs to resume at any member, without a gap or a
-repetition (T5). A watch is subscribed at its first read. If its reader falls behind it is
-unsubscribed until the reader catches up, so it delays no other watch and its memory is bounded.
+repetition. A watch is subscribed at its first read. If its reader falls behind it is unsubscribed
+until the reader catches up, so it delays no other watch and its memory is bounded.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Keeps a member's requests from seeing keys that expired while the cluster was stopped (T11).
+"""Keeps a member's requests from seeing keys that expired while the cluster was stopped.
 
 The master deletes those keys in batches, which takes long if there are many. Meanwhile a request
 deletes the expired keys of its own ranges. If those are too many, it waits for the master.
@@ -110,7 +110,7 @@ class RestartGate:
                 await self._participant.wait_for_master()
                 try:
                     await self._participant.read(lambda _: None)
-                except (ReadFailedError, DivergedError):
+                except ReadFailedError, DivergedError:
                     await asyncio.sleep(RETRY_SECONDS)
                 else:
                     await self._until_all_deleted()

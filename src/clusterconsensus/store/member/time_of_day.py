@@ -1,4 +1,4 @@
-"""The master's estimate of the time of day, from the clocks of the voters (R10, T11)."""
+"""The master's estimate of the time of day, from the clocks of the voters."""
 
 from typing import NamedTuple
 

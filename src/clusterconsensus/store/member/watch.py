@@ -1,4 +1,4 @@
-"""Watches: every revision of a key range, complete, once and in order (T5).
+"""Watches: every revision of a key range, complete, once and in order.
 
 A watch is either live or catching up. The hub appends each new revision to the backlog of the live
 watches that it concerns. A watch that starts in the past, whose backlog is full, or whose keyspace

@@ -212,7 +212,7 @@ FAR_FUTURE_MS = 2**61
 
 
 class KeyClock(msgspec.Struct, frozen=True, array_like=True):
-    """The clock on which keys and counters expire: the lease clock plus ``stopped_ms`` (T11)."""
+    """The clock on which keys and counters expire: the lease clock plus ``stopped_ms``."""
 
     term: int = 0
     """The ballot instance of the master that has logged these values."""

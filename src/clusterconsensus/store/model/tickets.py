@@ -35,7 +35,7 @@ def task_of(key: bytes, value: bytes) -> tuple[str, str]:
         return "", ""
     try:
         ticket = _decode(value)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return "", ""
     return ticket.path, ticket.id
 

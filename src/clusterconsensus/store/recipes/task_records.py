@@ -88,7 +88,7 @@ class TaskLetter:
         pointer_key = keys.pointers + self._id  # holds the name of an unfinished task's entry
         try:
             record = task_record.decode(stored.value)
-        except (ValueError, msgspec.ValidationError):  # a corrupt record must not block removal
+        except ValueError, msgspec.ValidationError:  # a corrupt record must not block removal
             record = None
         if record is None or record.dead_letter != self._entry.decode(errors="replace"):
             # The record does not name this letter, so its content must stay as it is. But a client

@@ -1,4 +1,4 @@
-"""Adjusts the times in the keys of recipes when the replicated clock is set back (R12)."""
+"""Adjusts the times in the keys of recipes when the replicated clock is set back."""
 
 from collections.abc import Callable, Iterator
 from itertools import islice

@@ -240,7 +240,7 @@ def _end_due_leases(draft: Draft, spare_after_ms: int | None) -> None:
 
 
 def _is_unchanged(lease: LeaseRecord, granted: int | None, renewals: int) -> bool:
-    """Return whether a lease was neither renewed nor granted again since the master saw it (T2)."""
+    """Return whether a lease was neither renewed nor granted again since the master saw it."""
     return lease.renewals == renewals and granted in (None, lease.granted)
 
 

@@ -14,7 +14,7 @@ def check_parameters(job: Callable[..., object], argument: str) -> None:
     """
     try:
         signature = bare_signature(job, follow_wrapped=False)
-    except (TypeError, ValueError):  # some built-in functions have none
+    except TypeError, ValueError:  # some built-in functions have none
         return
     try:
         signature.bind(None)

@@ -5,8 +5,8 @@ without a member certificate. A corrupt or malformed batch ends the call, and th
 message that is too large or from a newer version is dropped individually. All errors are counted,
 and logged with a rate limit per host.
 
-When a peer's process exits, every cluster it sent to is notified (E13). The exit is certain if the
-peer announces it or calls with a new run number. The end of a call alone is ambiguous: it may be a
+When a peer's process exits, every cluster it sent to is notified. The exit is certain if the peer
+announces it or calls with a new run number. The end of a call alone is ambiguous: it may be a
 crash, a network timeout, corruption or the connection age limit. The member is therefore probed
 (``probe``), and reported as down if it refuses the connection.
 """

@@ -1,9 +1,8 @@
 """Liveness and identity checks using a short-lived TCP connection.
 
 gRPC describes connection failures only in free text, and retries on its own. But a dead process
-must be reported, while a network timeout must not (E13). A plain connection, which is refused
-immediately if the process is down, is therefore tried before gRPC connects and after it loses a
-connection.
+must be reported, while a network timeout must not. A plain connection, which is refused immediately
+if the process is down, is therefore tried before gRPC connects and after it loses a connection.
 
 gRPC also hides the names in the server's certificate from the client, so with TLS the probe reads
 them.

@@ -7,9 +7,9 @@ only waiting for replies completes when the next one arrives.
 **Replies.** Most messages reply to another. If the request that carried the original is still open,
 the reply travels in its response (``incoming``).
 
-**Failure detection (E13).** A server may close idle connections or restart, so a closed connection
-does not prove that the process is down. The peer is redialed immediately, and a refusal does. For
-this purpose a connection is also kept to members that only receive replies.
+**Failure detection.** A server may close idle connections or restart, so a closed connection does
+not prove that the process is down. The peer is redialed immediately, and a refusal does. For this
+purpose a connection is also kept to members that only receive replies.
 """
 
 import asyncio

@@ -9,9 +9,9 @@ Invalid data closes the connection. The error is counted and logged with a rate 
 the valid messages before it are still delivered.
 
 A cluster's messages from one read are delivered as one batch. When a connection ends, the member of
-each channel is reported as disconnected (E13), unless it has another connection. That may be a
-newer one from the same process, or two processes may have been started with the same id by mistake,
-which must not depose a running master.
+each channel is reported as disconnected, unless it has another connection. That may be a newer one
+from the same process, or two processes may have been started with the same id by mistake, which
+must not depose a running master.
 """
 
 import asyncio

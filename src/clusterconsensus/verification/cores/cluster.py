@@ -102,7 +102,7 @@ class Cluster:
             self.start(member)
 
     def wipe(self, member: Member) -> Member:
-        """Replace a member's disk with an empty one: a new incarnation with the same id (I0)."""
+        """Replace a member's disk with an empty one: a new incarnation with the same id."""
         if member.is_up:
             self.crash(member)
         fresh = Member(member.id, len(self.members) + 1, self.settings)
@@ -297,7 +297,7 @@ class Cluster:
         return True
 
     def finish_snapshot(self, member: Member, *, alone: bool = False) -> None:
-        """Make the captured snapshot durable, and notify the core unless a newer one exists (S5).
+        """Make the captured snapshot durable, and notify the core unless a newer one exists.
 
         With ``alone``, the log may be compacted up to this snapshot instead of the previous one.
         """
@@ -310,7 +310,7 @@ class Cluster:
             self.post(member, events.SnapshotTaken(taken.id, taken.seq if alone else older_seq))
 
     def store_snapshot(self, member: Member) -> bool:
-        """Make a fully received snapshot durable (D7). Return False if there is none."""
+        """Make a fully received snapshot durable. Return False if there is none."""
         snapshot = member.store.complete()
         if snapshot is None:
             return False
@@ -324,9 +324,7 @@ class Cluster:
         return True
 
     def report_lease(self, member: Member) -> None:
-        """Report to the checker until when, in true time, a member relies on a read lease
-        (I-18).
-        """
+        """Report to the checker until when, in true time, a member relies on a read lease."""
         local, reads = member.local, member.running.master.reads
         now = self.now + member.clock_offset
         # The core detects a clock that went backwards before it uses the lease.

@@ -146,7 +146,7 @@ class ModelDisk:
         return tuple(taken)
 
     def compact(self, seq: int, keep: Sequence[SnapshotId]) -> None:
-        """Discard entries up to ``seq``, and snapshots except the newest two and ``keep`` (S6)."""
+        """Discard entries up to ``seq``, and snapshots except the newest two and ``keep``."""
         if seq > self.snapshot_seq:
             raise AssertionError(
                 f"the log is compacted to {seq}, but the snapshot ends at {self.snapshot_seq} (S6)"
@@ -207,14 +207,14 @@ class ModelDisk:
         if self.log.base.seq > covered or self.commit_hint > max(covered, self.log.last_seq):
             self.salvage()
         elif newest is not None and self.log.ballot_at(covered) != newest.id.position.ballot:
-            # The crash came after the snapshot was stored, but before the log was discarded (S4).
+            # The crash came after the snapshot was stored, but before the log was discarded.
             self.log = DurableLog(newest.id.position)
         id = None if newest is None else newest.id
         self.commit_hint = known_commit(self.commit_hint, self.log.last_seq, id)
         return self.commit_hint
 
     def salvage(self, readable: int = 0) -> None:
-        """Replace a corrupt log with an empty one that starts at the newest snapshot (W4).
+        """Replace a corrupt log with an empty one that starts at the newest snapshot.
 
         The member keeps its promise and is marked as recovering. The last ``readable`` entries of
         the old log remain readable.

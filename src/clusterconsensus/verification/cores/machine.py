@@ -151,7 +151,7 @@ class Machine(Applier):
         return Snapshot.make(Content(head, msgspec.Raw(held.state), sessions, list(self.executed)))
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Replace the entire state with the contents of a snapshot (S4)."""
+        """Replace the entire state with the contents of a snapshot."""
         content = snapshot.content
         head, state = content.head, io.BytesIO(content.values)
         self.begin_install()

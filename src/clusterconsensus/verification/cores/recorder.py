@@ -28,7 +28,7 @@ class Packet:
     number: int = UNNUMBERED
     """The packet's number in the recording, if one is made."""
     to: Incarnation = NO_MEMBER
-    """The recipient. A member with another disk at the same address does not receive it (I4)."""
+    """The recipient. A member with another disk at the same address does not receive it."""
 
 
 class Notes:

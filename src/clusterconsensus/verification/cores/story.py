@@ -9,7 +9,7 @@ In the commands, ``a`` and ``b`` are members, and ``a->b`` is the link from a to
     lenient                    from here on, skip invalid commands (but not failed expectations)
     settings max_batch_bytes=1   override settings; must precede ``cluster``
     time stands                pause replicated time until a lagging wall clock catches up
-    notices lost               from here on, drop all commit notices (R7)
+    notices lost               from here on, drop all commit notices
     cluster a b c              start a cluster of these voters, without a master
     machine d [of c2]          start a member that belongs to no cluster (or to another one)
     elect a [with b c]         make a the serving master, involving only these members

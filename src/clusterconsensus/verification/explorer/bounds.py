@@ -65,7 +65,7 @@ class Bounds(msgspec.Struct, frozen=True, kw_only=True):
     """Whether probes (pre-votes) and their replies are interleaved like other messages.
 
     Otherwise a candidate probes the others within one move, until a majority agrees. Replying to a
-    probe changes no state (E2), so its delay cannot affect any log.
+    probe changes no state, so its delay cannot affect any log.
     """
     states: int = 200_000
     """The number of distinct states after which the search stops."""

@@ -6,7 +6,7 @@ numbers refer to the invariants in ``docs/internals/protocol.md``.
 
 The simulator's checker remembers the entire history, but these checks see only the current state:
 the committed entries and their ballots (``Truth``), the promises each member has sent, and all
-disks. An entry that no member still holds is therefore not compared (I-3).
+disks. An entry that no member still holds is therefore not compared.
 """
 
 from collections.abc import Iterator, Sequence
@@ -187,9 +187,7 @@ class Recovers(Observation, frozen=True):
 
 
 class Lets(Observation, frozen=True):
-    """A recovering member whose log ended at ``lost`` sends a promise that reports ``shown``
-    (W4).
-    """
+    """A recovering member whose log ended at ``lost`` sends a promise that reports ``shown``."""
 
     ballot: Ballot
     lost: Position

@@ -2,7 +2,7 @@
 
 A snapshot is stored atomically. Its contents are not modelled, because the log determines the
 applied state. Only the newest snapshot is kept, and the log may be compacted up to it, which is the
-most that the protocol allows (S6).
+most that the protocol allows.
 """
 
 import msgspec
@@ -25,9 +25,9 @@ class Disk(msgspec.Struct, frozen=True):
     snapshot: SnapshotStored | None = None
     """The newest snapshot, with its header."""
     lost: DurableLog | None = None
-    """The log as it was before the corruption, while the member is recovering (W4)."""
+    """The log as it was before the corruption, while the member is recovering."""
     runs: int = 0
-    """The number of starts during this recovery. Each uses a different nonce (W5)."""
+    """The number of starts during this recovery. Each uses a different nonce."""
 
     @property
     def snapshot_seq(self) -> int:
@@ -54,9 +54,7 @@ class Disk(msgspec.Struct, frozen=True):
         return log
 
     def opened(self) -> Disk:
-        """Return the disk after startup, which discards a log that conflicts with the snapshot
-        (S4).
-        """
+        """Return the disk after startup, which discards a log that conflicts with the snapshot."""
         log, newest = self.log, self.snapshot
         if newest is not None:
             position = newest.snapshot.position
@@ -76,7 +74,7 @@ class Disk(msgspec.Struct, frozen=True):
         return Disk(self.promised, DurableLog(base), base.seq, (), self.snapshot, lost, self.runs)
 
     def holds(self, seq: int, ballot: Ballot) -> bool:
-        """Return whether this disk counts as a copy of an entry (I-8).
+        """Return whether this disk counts as a copy of an entry.
 
         It does if the entry is durable in the log or the snapshot, or if the member lost the entry
         and cannot vote until it has recovered it.

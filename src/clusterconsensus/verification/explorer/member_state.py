@@ -41,7 +41,7 @@ class MemberState:
         self.frozen = frozen
         self.disk = disk
         self.said = said
-        """The highest promise that the member has revealed in a message (I-5)."""
+        """The highest promise that the member has revealed in a message."""
         self.log = disk.written()
         self.leads = replica.local.leads
         self.ballot = replica.master.ballot

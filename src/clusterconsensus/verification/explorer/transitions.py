@@ -5,8 +5,8 @@ such pair (``Members.step``).
 
 The model omits time. With ``LIMITS``, no decision depends on a clock: any timer may expire at any
 point, and no follower counts as being in contact with a master, so only a master itself refuses
-with ``STICKY`` (E2). A clock advances only when a master sends a heartbeat or steps down.
-Randomness only spreads timers, so a constant replaces it.
+with ``STICKY``. A clock advances only when a master sends a heartbeat or steps down. Randomness
+only spreads timers, so a constant replaces it.
 
 ``normalise`` resets the fields that are irrelevant under these conditions, so that cores with the
 same behaviour have the same state. Every other field of the core distinguishes states.
@@ -59,8 +59,8 @@ LIMITS = Settings(
 """Settings with an election timeout of 0.
 
 Contact with a master in an earlier iteration does not count, every timer has already expired, and a
-master loses its quorum at the first tick after its clock advances. There are no handovers either
-(E11): any eligible member may start an election at any point.
+master loses its quorum at the first tick after its clock advances. There are no handovers either:
+any eligible member may start an election at any point.
 """
 
 CHANCE = 0.5
@@ -149,7 +149,7 @@ class Members:
         return self._end(turn)
 
     def damage(self, number: int) -> Step:
-        """Crash a member, corrupt its log, and restart it in recovery (W4)."""
+        """Crash a member, corrupt its log, and restart it in recovery."""
         member_state = self.moments[number]
         return self._begin(
             member_state.place, member_state.disk.sync(0).damaged(), member_state.said
@@ -169,7 +169,7 @@ class Members:
         return _Turn(member_state.place, member_state, replica)
 
     def _begin(self, place: int, disk: Disk, said: Ballot) -> Step:
-        """Start from a disk, as a participant does (W7)."""
+        """Start from a disk, as a participant does."""
         disk = disk.opened()
         commit = disk.commit_hint
         log = disk.log
@@ -285,7 +285,7 @@ class _Turn:
             self.observations += found
             self.said = max(self.said, checks.acts_in(message))
             if isinstance(message, Accepted):
-                # These fields only serve divergence detection (R9) and affect no log.
+                # These fields only serve divergence detection and affect no log.
                 message = msgspec.structs.replace(message, applied=0, checksum=0)
             self.sends.append((effect.to, encode(message)))
         elif isinstance(effect, effects.Load):
@@ -339,7 +339,7 @@ def normalise(replica: Replica) -> None:
     local = replica.local
     election = replica.election
     master = replica.master
-    # An unchanged heartbeat needs no iteration, whatever was applied since the last one (R7).
+    # An unchanged heartbeat needs no iteration, whatever was applied since the last one.
     replica.settled = True
     # Times: every iteration starts at 0, or at the next heartbeat for a master's timer.
     local.now = local.random_value = local.wall_read_at = 0.0
@@ -355,7 +355,7 @@ def normalise(replica: Replica) -> None:
     master.notices.reset()  # no bursts: a deferred notice acts like a delayed or lost one
     master.batching.reset()  # no waits: a deferred batch acts like delayed submits
     local.recent_syncs.clear()
-    # Tickets: keep only which batches are unsynced, and whether the NOOP is among them (D6).
+    # Tickets: keep only which batches are unsynced, and whether the NOOP is among them.
     base = local.tickets[0].number - 1 if local.tickets else local._next_ticket - 1
     local._next_ticket -= base
     for ticket in local.tickets:
@@ -392,7 +392,7 @@ def normalise(replica: Replica) -> None:
     master.reads._lease_off = False
     master.reads.lease_ends = -math.inf
     # Master: drop waiting callers, send windows (never full here), rounds (used only by reads) and
-    # divergence detection (R9), which log agreement (I-1) makes redundant here.
+    # divergence detection, which log agreement makes redundant here.
     if not local.leads:
         master.ballot = ZERO
         master._round = master._noop_seq = master._noop_ticket = 0

@@ -320,13 +320,13 @@ async def founder_with_a_damaged_beginning(cluster: Cluster) -> None:
 
 
 def forming_from_a_list() -> None:
-    """Bootstrap clusters from a member list, under faults (I6)."""
+    """Bootstrap clusters from a member list, under faults."""
     for seed in FORMING_SEEDS:
         bootstrap(seed)
 
 
 def master_moved_during_an_absence() -> None:
-    """Restart a member at a new address after the master has moved too (I5).
+    """Restart a member at a new address after the master has moved too.
 
     Neither knows the other's address, so the member must learn the master's from a follower.
     """

@@ -128,7 +128,7 @@ def session_table() -> None:
 
 
 def strangers() -> None:
-    """Check that a peer with the wrong cluster id or member id is not added (I1, I2)."""
+    """Check that a peer with the wrong cluster id or member id is not added."""
     story = Story()
     for line in ("cluster a b c", "elect a", "machine d e"):
         story.command(line)
@@ -145,7 +145,7 @@ def strangers() -> None:
 
 
 def moved_to_a_neighbour() -> None:
-    """Move a member to the address of another member whose new address is unknown (I5)."""
+    """Move a member to the address of another member whose new address is unknown."""
     story = Story()
     for line in ("cluster a b c", "elect a"):
         story.command(line)

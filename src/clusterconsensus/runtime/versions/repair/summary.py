@@ -1,4 +1,4 @@
-"""The summary of a copy of the state, and its form in a ``StateReport`` (V3).
+"""The summary of a copy of the state, and its form in a ``StateReport``.
 
 A report has one field, ``digests``, for every kind of content. Only this module interprets it.
 """
@@ -33,7 +33,7 @@ class SampleDigests(msgspec.Struct, frozen=True):
 
 
 class ExcerptDigests(msgspec.Struct, frozen=True):
-    """The checksums of the values that a ``Machine``'s latest calls have probably written (V13)."""
+    """The checksums of the values that a ``Machine``'s latest calls have probably written."""
 
     digests: Excerpt
 
@@ -54,7 +54,7 @@ Content = WholeDigests | SampleDigests | ExcerptDigests | NoDigests | Unreadable
 
 
 class Summary(msgspec.Struct, frozen=True):
-    """One copy at one sequence: its rolling checksum, its rank (V4) and its content."""
+    """One copy at one sequence: its rolling checksum, its rank and its content."""
 
     checksum: int
     rank: int
@@ -106,6 +106,6 @@ def _decode_content(request: CompareState, data: bytes) -> Content:
         return Unreadable()
     try:
         digests = _decode_digests(data)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return Skipped()
     return content_of(digests, is_whole=request.with_digests, is_sample=bool(request.sample))

@@ -1,4 +1,4 @@
-"""Takes the snapshot that saves what a changed class has made of older data (V12)."""
+"""Takes the snapshot that saves what a changed class has made of older data."""
 
 import asyncio
 import math
@@ -95,7 +95,7 @@ class DefaultsSaver:
         may_be_wrong = local.build.is_undeclared and local.condition is not Condition.INTACT
         if local.quarantined or (may_be_wrong and not local.leads) or self._snapshotter.is_busy:
             return False
-        # A new snapshot needs a later sequence than the previous one (S5). It must also come after
+        # A new snapshot needs a later sequence than the previous one. It must also come after
         # ``unsaved_seq``, where data last received a default.
         if applier.applied <= max(self._snapshot_seq, self._usage.unsaved_seq):
             return False

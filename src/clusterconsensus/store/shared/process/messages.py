@@ -128,7 +128,7 @@ def decode(line: bytes, kind: Any) -> Any:
     """Return the message in a line, or None if it has none of this kind."""
     try:
         return msgspec.convert(json.loads(line), kind)
-    except (ValueError, RecursionError, msgspec.ValidationError):
+    except ValueError, RecursionError, msgspec.ValidationError:
         return None
 
 
