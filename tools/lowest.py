@@ -21,10 +21,13 @@ TOOLS = [
     "coverage",
     "attrs",
     "django-tasks",
+    "djangorestframework",
     "freezegun",
     "gevent",
+    "gunicorn",
     "sentry-sdk",
     "pytest",
+    "pytest-django",
     "h2",
     "hypothesis",
     "pytest-timeout",
@@ -91,7 +94,8 @@ def main() -> int:
     versions = lowest(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"])
     python = environment / "bin" / "python"
     made = environment / "versions"
-    if not made.exists() or made.read_text() != "\n".join(versions):
+    packages = "\n".join([*versions, *TOOLS])
+    if not made.exists() or made.read_text() != packages:
         print("Installing", *versions, flush=True)
         venv.create(environment, clear=True, with_pip=True)
         install = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
@@ -106,7 +110,7 @@ def main() -> int:
                 print("lowest versions: NOT TRIED, because the package index is out of reach")
                 return 0
             return found.returncode
-        made.write_text("\n".join(versions))
+        made.write_text(packages)
     # Run without this checkout's compiled extension.
     bare = {**os.environ, "CLUSTERCONSENSUS_COMPILED": "0"}
     command = [python, "-m", "pytest", "-q", "-n2", *TESTS, *sys.argv[2:]]

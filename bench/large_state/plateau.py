@@ -41,10 +41,10 @@ def main() -> int:
     with ExitStack() as stack:
         base = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="plateau-")))
         addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
-        peers = ",".join(map("{}={}".format, "abc", addresses))
+        peers = ",".join(map("{}={}".format, "abc", addresses, strict=False))
         pids = [
             stack.enter_context(_member(name, peers, client, base)).pid
-            for name, client in zip("abc", addresses[3:], strict=True)
+            for name, client in zip("abc", addresses[3:], strict=False)
         ]
         rights = [CLIENT_NAME.format(permission=each) for each in ("read", "submit")]
         tls = write(base / "client", rights)

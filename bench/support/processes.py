@@ -12,15 +12,13 @@ import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import msgspec
 
 from tests.harness import processes
 from tests.harness.processes import PIPES, ROOT, Process
 from tests.harness.waiting import WaitError, until
-
-ResultT = TypeVar("ResultT")
 
 
 class BenchError(Exception):
@@ -101,7 +99,9 @@ class Child(Process):
         """Send a command without waiting for the response."""
         self.write_line(msgspec.json.encode(command))
 
-    def receive(self, result_type: type[ResultT], timeout_seconds: float = 30.0) -> ResultT:
+    def receive[ResultT](
+        self, result_type: type[ResultT], timeout_seconds: float = 30.0
+    ) -> ResultT:
         """Wait for the result of the oldest pending command."""
         try:
             response = msgspec.json.decode(self.read_line(timeout_seconds), type=Response)
@@ -112,7 +112,7 @@ class Child(Process):
             raise BenchError(f"{self.name}: {response.error}")
         return msgspec.json.decode(response.result, type=result_type)
 
-    def call(
+    def call[ResultT](
         self, command: Command, result_type: type[ResultT], timeout_seconds: float = 30.0
     ) -> ResultT:
         """Send a command and return its result."""

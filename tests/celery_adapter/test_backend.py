@@ -183,7 +183,8 @@ def test_get_reports_every_state_without_polling(app):
     assert [meta["result"] for meta in seen] == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("size", [2, MAX_WATCHES + 2, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size", [2, MAX_WATCHES + 2, 1000])
+@pytest.mark.slow_with(size=[MAX_WATCHES + 2, 1000])
 def test_group_returns_its_own_results_in_order(app, size):
     def finish():
         app.backend.mark_as_done("0 of another group", None)

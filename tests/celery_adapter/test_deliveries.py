@@ -178,6 +178,7 @@ def test_hub_that_is_blocked_in_a_timer_returns_its_message_and_resumes(app, sto
         on_readable()
 
 
+@pytest.mark.slow
 def test_result_of_the_rpc_backend_becomes_ready_after_an_earlier_get(store):
     with application(result_backend="rpc://") as app:
         store_reply(app, "first", "SUCCESS")

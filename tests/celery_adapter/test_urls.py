@@ -208,7 +208,7 @@ assert app.connection("clusterconsensus://").transport.driver_name == "clusterco
 @pytest.mark.slow
 def test_entry_point_adds_the_scheme_without_loading_the_store_or_a_decoder():
     packages = {name.split(".")[1] for name in python(ANOTHER_BROKER)}
-    assert packages == {"errors", "kombu_alias", "util", "version"}
+    assert packages == {"errors", "kombu_alias", "version"}
 
 
 @pytest.mark.slow

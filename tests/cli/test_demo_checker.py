@@ -10,7 +10,7 @@ from clusterconsensus.cli.demo.bank import ACCOUNTS, Bank, Book, book_of, transf
 from clusterconsensus.cli.demo.checker import JournalError, Verdict, check, outcomes_of
 from clusterconsensus.cli.demo.plan import FaultKind, plan_faults
 from clusterconsensus.cli.demo.report import Failover, Report, report_of
-from clusterconsensus.cli.demo.writer import Journal, TransferOutcome, read_journal
+from clusterconsensus.cli.demo.writer import OutcomeFile, TransferOutcome, read_journal
 
 SEED = 7
 ACKNOWLEDGED = [f"w0.0.{number}" for number in range(1, 40)]
@@ -118,7 +118,7 @@ def test_check_without_ledgers_raises_value_error() -> None:
 
 def test_transfer_journal_round_trips_outcomes(tmp_path: Path) -> None:
     path = tmp_path / "w0.journal"
-    journal = Journal(path)
+    journal = OutcomeFile(path)
     journal.record(TransferOutcome.ACKNOWLEDGED, "w0.0.1")
     journal.record(TransferOutcome.UNKNOWN, "w0.0.2")
     assert list(read_journal(path)) == [

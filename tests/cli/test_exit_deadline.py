@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from clusterconsensus import Machine
+from clusterconsensus import Machine, Settings, sync
 from tests.harness.commands import run_process
 from tests.harness.processes import ROOT
 from tests.participant.helpers import Ports
@@ -85,20 +85,37 @@ sys.exit(main(sys.argv[2:]))
 class Counter(Machine):
     count: int = 0
 
+    def add(self) -> None:
+        self.count += 1
+
+
+def member_in(directory, address):
+    return sync.Participant(
+        cluster="c",
+        member="a",
+        members={"a": address},
+        state=Counter(),
+        directory=directory,
+        settings=Settings(snapshot_on_close=False),
+    )
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "status", "texts"),
     [
         ("many steps", 0, ["abandoned the closing snapshot", "stopped cleanly"]),
-        ("blocked step", 0, ["the closing snapshot is slow"]),
+        ("blocked step", 0, ["the closing snapshot is slow", "without a clean close"]),
         ("stuck disk", 1, ["the disk may be slow or stuck"]),
     ],
 )
 def test_slow_closing_snapshot_is_a_failure_only_if_the_disk_is_stuck(tmp_path, how, status, texts):
     with closing(Ports()) as ports:
-        options = ["--name=a", f"--members=a={ports.take()}", f"--client={ports.take()}"]
+        address = ports.take()
+        options = ["--name=a", f"--members=a={address}", f"--client={ports.take()}"]
         options += ["--cluster=c", f"--state={__name__}:Counter", "--directory", tmp_path]
+        with member_in(tmp_path, address) as earlier:
+            earlier.call(Counter.add)
         done = run_process(
             [sys.executable, "-c", SLOW_SNAPSHOT, how, "serve", *options],
             capture_output=True,
@@ -106,6 +123,9 @@ def test_slow_closing_snapshot_is_a_failure_only_if_the_disk_is_stuck(tmp_path, 
             timeout=PATIENCE,
             cwd=ROOT,
         )
+        with member_in(tmp_path, address) as later:
+            assert later.read(lambda state: state.count) == 1
     assert done.returncode == status, done.stderr
     assert [text for text in texts if text in done.stderr] == texts
+    assert ("stopped cleanly" in done.stderr) == (how == "many steps")
     assert ("the disk" in done.stderr) == bool(status)

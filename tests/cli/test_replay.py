@@ -402,6 +402,7 @@ class FilesThatLoseASegment(RealFiles):
         return super().read(path, offset, size)
 
 
+@pytest.mark.slow
 def test_copy_has_all_calls_whichever_read_of_a_running_members_journal_fails(project, tmp_path):
     project.edit({"version": 1})
     files = FilesThatLoseASegment()

@@ -118,6 +118,7 @@ def test_nondeterministic_rerun_fails_without_writing_report(
     assert os.listdir(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_passing_seeds_leave_no_older_report(capsys, tmp_path):
     page = tmp_path / "page.html"
     page.write_text("an older report")

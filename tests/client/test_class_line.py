@@ -153,6 +153,7 @@ async def test_large_calls_and_results_leave_the_line_to_small_ones(shops):
 
 
 @with_shops
+@pytest.mark.slow
 async def test_calls_of_some_kilobytes_use_a_line_of_their_own(shops):
     await shops.start()
     client = await shops.client()
@@ -262,6 +263,7 @@ async def test_call_cancelled_before_it_has_a_number_is_never_sent(shops):
 
 
 @with_shops
+@pytest.mark.slow
 async def test_calls_continue_once_each_after_a_namesake_has_ended_the_session(shops):
     await shops.start()
     client = await shops.client(name="till")

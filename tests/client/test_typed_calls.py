@@ -180,6 +180,8 @@ async def test_errors_are_those_of_a_participant(member, client):
 
 @scenario
 async def test_failing_query_raises_query_error(member, client):
+    with pytest.raises(TypeError, match="pass the method itself"):
+        await client.read("left", "apple")
     with pytest.raises(QueryError, match="ZeroDivisionError"):
         await client.read(Till.total, 0)
     with pytest.raises(QueryError, match="does not match its annotation"):

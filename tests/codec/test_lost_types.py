@@ -1,17 +1,18 @@
 """A value that would lose its type is refused in an untyped part, and only there."""
 
+from collections.abc import Hashable, Sized
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum, StrEnum
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 
 import msgspec
 import pydantic
 import pytest
 
-from clusterconsensus.codec import models
+from clusterconsensus.codec import lost_types, models, round_trip
 from clusterconsensus.codec.lost_types import LostTypes
 from clusterconsensus.testing import BlockingTemporaryStore
 
@@ -51,11 +52,28 @@ class Page[T]:
     item: T
 
 
+class Sale(pydantic.BaseModel):
+    kind: Literal["sale"]
+    version: Literal[1]
+    detail: Decimal
+
+
+class Remark(pydantic.BaseModel):
+    kind: Literal["remark"]
+    version: Literal[1]
+    detail: Any
+
+
+class Event(pydantic.BaseModel):
+    body: Sale | Remark
+
+
 type Notes[T] = dict[str, tuple[T, Any]]
 
 REFUSED = [
     (dict, {"price": PRICE}, "Decimal"),
     (dict, {"a": [{"b": ID}]}, "UUID"),
+    (dict, {"a": [(1, PRICE)]}, "Decimal"),
     (dict, {"colour": Colour.RED}, "Colour"),
     (dict, Order("a", {}), "Order"),
     (list | None, [date(2030, 1, 2)], "date"),
@@ -68,6 +86,8 @@ REFUSED = [
     (Open, {"id": "a", "price": PRICE}, "Decimal"),
     (pydantic.RootModel[dict], {"price": PRICE}, "Decimal"),
     (Page, {"item": PRICE}, "Decimal"),
+    (Event, {"body": {"kind": "remark", "version": 1, "detail": PRICE}}, "Decimal"),
+    (dict[Any, str], Page("a"), "Page"),
     (Notes[str], {"a": ("b", ID)}, "UUID"),
 ]
 ACCEPTED = [
@@ -81,6 +101,7 @@ ACCEPTED = [
     (dict[str, Any], {ID: 1}),
     (tuple[Page[str], Any], ({"item": ID}, 1)),
     (Notes[str], {"a": (ID, "b")}),
+    (Event, {"body": {"kind": "sale", "version": 1, "detail": PRICE}}),
 ]
 
 
@@ -110,3 +131,26 @@ def test_map_stores_only_the_values_that_keep_their_types():
         for annotation, value in ACCEPTED:
             store.map("values", annotation).set("accepted", value)
         assert list(store.map("values", Any).items()) == ["accepted"]
+
+
+def test_plain_data_with_tuples_is_accepted_without_a_search(monkeypatch):
+    monkeypatch.delattr(lost_types, "_untyped_parts")
+    monkeypatch.delattr(round_trip._Comparison, "_sequence")
+    sent, arrived = {"a": (1, "b")}, {"a": [1, "b"]}
+    LostTypes(dict).check(sent, arrived)
+    assert not [*round_trip.differences(sent, arrived)]
+
+
+def test_changes_within_a_tuple_are_found():
+    assert [each.path for each in round_trip.differences((1, 2.5), [1, None])] == ["[1]"]
+    with pytest.raises(TypeError, match="its UUID"):
+        check_as_messagepack(list, [(1, {ID: 1})])
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [(Hashable, PRICE), (Sized, [PRICE]), (Remark, {"kind": "remark", "version": 1, "detail": ID})],
+)
+def test_abstract_type_and_dict_for_a_model_have_untyped_parts(annotation, value):
+    with BlockingTemporaryStore() as store, pytest.raises(TypeError, match="as plain data"):
+        store.queue("values", annotation).put(value)

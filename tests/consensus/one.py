@@ -1,7 +1,5 @@
 """Harness for a single replica: it feeds events, collects effects and has a manual clock."""
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from clusterconsensus.consensus import effects, events
@@ -31,8 +29,6 @@ from clusterconsensus.settings import Settings
 
 A, B, C, D = (Incarnation(f"{name}@1") for name in "abcd")
 FIRST = Ballot(1, A)
-MessageT = TypeVar("MessageT")
-EffectT = TypeVar("EffectT", bound=Effect)
 
 
 def seat(name: Incarnation, standing: Standing = Standing.VOTER, promoting: bool = False) -> Seat:
@@ -154,11 +150,11 @@ class One:
         return self.receive(ballot.owner, Accept(ballot, behind, entries, commit, number))
 
 
-def sent(found: list[Effect], kind: type[MessageT]) -> list[MessageT]:
+def sent[MessageT](found: list[Effect], kind: type[MessageT]) -> list[MessageT]:
     """The messages of a kind among effects."""
     messages = [effect.message for effect in found if isinstance(effect, effects.Send)]
     return [message for message in messages if isinstance(message, kind)]
 
 
-def of_kind(found: list[Effect], kind: type[EffectT]) -> list[EffectT]:
+def of_kind[EffectT: Effect](found: list[Effect], kind: type[EffectT]) -> list[EffectT]:
     return [effect for effect in found if isinstance(effect, kind)]

@@ -10,6 +10,7 @@ from clusterconsensus.consensus.batching import (
     COMMIT_WAIT_SECONDS,
     FULL_BYTES,
     FULL_GROUPS,
+    FULL_REQUESTS,
     GATHER_SECONDS,
     MAX_PAUSE_BATCHES,
     NEAR_MEMORY_SECONDS,
@@ -17,7 +18,7 @@ from clusterconsensus.consensus.batching import (
 )
 from clusterconsensus.consensus.commit_notices import BURST_BATCHES
 from clusterconsensus.consensus.messages import Accept, Accepted
-from clusterconsensus.consensus.sessions import decode_groups
+from clusterconsensus.consensus.sessions import decode_groups, encode_requests
 from clusterconsensus.consensus.types import Ballot
 from clusterconsensus.settings import Settings
 from tests.consensus.helpers import ack, group, led
@@ -129,6 +130,14 @@ def test_full_batch_does_not_wait(count, size):
     one = master()
     submit(one)
     assert submit(one, count, size) == [count]
+
+
+@pytest.mark.parametrize(("count", "written"), [(FULL_REQUESTS - 1, []), (FULL_REQUESTS, [1])])
+def test_batch_of_many_requests_does_not_wait(count, written):
+    one = master()
+    submit(one)
+    many = replace(group(), count=count, body=encode_requests([b"x"] * count))
+    assert batches(one.turn(events.SubmitLocal(1, many))) == written
 
 
 @pytest.mark.parametrize("round_trip_seconds", [0.002, 0.004, 0.05])

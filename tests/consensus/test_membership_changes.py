@@ -9,7 +9,7 @@ from clusterconsensus.consensus.membership_changes import (
     Ask,
     HandOver,
     MembershipChange,
-    Plan,
+    NextStep,
     PlanInput,
     Refuse,
     Settled,
@@ -37,14 +37,14 @@ def ask(
     recovering: tuple[Incarnation, ...] = (),
     priority: int = 1,
     force: bool = False,
-) -> Plan:
+) -> NextStep:
     """The plan of master a."""
     change = MembershipChange(action, Member(member_id, address), priority, force)
     living, lost = frozenset(alive), frozenset(recovering)
     return plan(change, PlanInput(A, 7, configuration, living, disk_id, silent, lost))
 
 
-def adopted(step: Plan) -> Configuration:
+def adopted(step: NextStep) -> Configuration:
     assert isinstance(step, Adopt), step
     assert step.configuration.previous_seq == 7
     assert step.configuration.seats == tuple(
@@ -53,7 +53,7 @@ def adopted(step: Plan) -> Configuration:
     return step.configuration
 
 
-def refused(step: Plan) -> str:
+def refused(step: NextStep) -> str:
     assert isinstance(step, Refuse), step
     return step.reason
 

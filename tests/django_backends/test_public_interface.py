@@ -73,6 +73,7 @@ def internal_names(source):
                 found |= {each.name for each in names} - PUBLIC
             case ast.Attribute(attr="internals" | "_async" | "_bridge" as name):
                 found.add(f"clusterconsensus:{name}")
+    found.discard("clusterconsensus.errors")  # public classes, which the top package only exports
     own = "clusterconsensus.django"
     return {name for name in found if name.startswith("clusterconsensus") and own not in name}
 

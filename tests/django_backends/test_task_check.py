@@ -3,6 +3,7 @@
 import os
 import sys
 
+import django
 import pytest
 
 from tests.harness.commands import run_process
@@ -22,11 +23,12 @@ TASKS = {
 """
 
 
-REPORTS = """
-from django.tasks import task
+ANNOTATION = ": KnownToTypeCheckers" * (django.VERSION >= (6,))  # Django 5.2.0 evaluates it
+REPORTS = f"""
+from clusterconsensus.django.tasks.framework import package
 
-@task(takes_context=True)
-def nightly(context: KnownToTypeCheckers): ...
+@package.task(takes_context=True)
+def nightly(context{ANNOTATION}): ...
 """
 
 

@@ -16,8 +16,12 @@ from tests.support.patience import PATIENCE
 
 PROJECT = {
     "settings.py": """
+        import multiprocessing
+
         import django
 
+        if django.VERSION < (6,):  # its --parallel does not support a fork server
+            multiprocessing.set_start_method("fork", force=True)
         SECRET_KEY, ROOT_URLCONF = "test", "views"
         INSTALLED_APPS = ["django.contrib.contenttypes", "django.contrib.auth"]
         INSTALLED_APPS += ["django_tasks"] * (django.VERSION < (6,))
@@ -129,6 +133,7 @@ def run_tests(tmp_path, short_path, files, runner, has_variable=True):
     variables = {
         "DJANGO_SETTINGS_MODULE": "settings",
         "CLUSTERCONSENSUS_DIRECTORY": str(tmp_path / "real"),
+        "CLUSTERCONSENSUS_COMPILED": "0",  # it names no store
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTEST_ADDOPTS": "",
         "TMPDIR": str(short_path),  # for the socket of a fork server

@@ -108,6 +108,20 @@ def test_field_of_another_member_of_a_union_does_not_count(store):
     assert_postponed(store, pydantic.RootModel[gift | new], value, pydantic.RootModel[gift | old])
 
 
+@pytest.mark.parametrize("name", ["order", "others"])
+def test_new_field_is_found_in_a_variable_keyword_argument(store, name):
+    def version(kind):
+        def charge(**others: kind) -> None: ...
+
+        return Jobs(store).task(name="charge")(charge)
+
+    old, new = RECORDS["dataclass"](OLD), RECORDS["dataclass"](NEW)
+    result = version(new).enqueue(**{name: new(1, "HALF")})
+    store.run_until_empty(version(old))
+    with pytest.raises(TaskFailedError, match="worker's class lacks"):
+        result.wait(0)
+
+
 class Open(pydantic.BaseModel, extra="allow"):
     id: int
 

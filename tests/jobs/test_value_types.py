@@ -93,7 +93,11 @@ def test_model_in_a_deque_keeps_its_unset_fields(store):
 
 @pytest.mark.parametrize(
     ("annotation", "value"),
-    [(list[deque[int]], [deque([1], 5)]), (defaultdict[str, int], defaultdict(lambda: 7))],
+    [
+        (list[deque[int]], [deque([1], 5)]),
+        (list[dict[str, deque[int]]], [*[{}] * 20, {"a": deque([1], 5)}]),
+        (defaultdict[str, int], defaultdict(lambda: 7)),
+    ],
 )
 def test_container_that_would_lose_its_option_is_refused(store, annotation, value):
     with pytest.raises(TypeError, match="would lose its maxlen or factory"):

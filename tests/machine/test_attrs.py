@@ -29,7 +29,7 @@ def returning(record):
 
 def result(machine, caller, level=ATTRS_LEVEL):
     """Return the bytes that a member compares, for a call that ``caller`` has received."""
-    method, bound = resolve(machine, CALL, *logged_with(CALL, sent(caller, CALL)[1]))
+    method, bound = resolve(machine, CALL, logged_with(CALL, sent(caller, CALL)[1]))
     context = msgspec.structs.replace(NOW, level=level)
     return result_encoder(CODEC)(execute(machine, method, bound, context))
 

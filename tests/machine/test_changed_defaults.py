@@ -11,6 +11,7 @@ from clusterconsensus import ReplayError
 from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.machine import base, screen
 from clusterconsensus.machine.methods.guard import Guard
+from clusterconsensus.machine.methods.signatures import LoggedItems
 from clusterconsensus.state import Context
 from tests.machine.defaults import CODEC, sent
 from tests.machine.deploys import LOG_ONLY, deploy, form_cluster
@@ -282,7 +283,7 @@ def test_signature_alone_gives_no_default_to_another_record_with_that_field_name
     old, new = (define("struct", each, cart, "Cart") for each in CHANGED)
     signature = base.method_of(old.Shop, "show").encoded_signature  # all that 0.9.0 logs
     with pytest.raises(TypeError, match=STEPS):
-        base.resolve(new.Shop(), ["show", [{"order": ORDER}], {}], signature)
+        base.resolve(new.Shop(), ["show", [{"order": ORDER}], {}], LoggedItems(signature))
 
 
 def test_equal_classes_record_equal_defaults_and_none_that_the_signature_has(define):
@@ -535,7 +536,7 @@ class Cart:
     old, new = (define("model", each, cart, "Cart") for each in CHANGED)
     signature = base.method_of(old.Shop, "show").encoded_signature
     call = ["show", [{"order": ORDER | {"value": 1}}], {}]
-    _, ((_, bound), _) = base.resolve(new.Shop(), call, signature)
+    _, ((_, bound), _) = base.resolve(new.Shop(), call, LoggedItems(signature))
     assert bound.root is bound
 
 

@@ -7,10 +7,12 @@ import pytest
 
 from clusterconsensus.consensus.events import Outvoted
 from clusterconsensus.consensus.messages import Build
-from clusterconsensus.consensus.trust import likely
+from clusterconsensus.consensus.trust import certain, likely
 from clusterconsensus.runtime.versions.repair import comparison, digester
 from clusterconsensus.runtime.versions.repair.summary import Summary, WholeDigests
 from clusterconsensus.runtime.versions.repair.vote import takes_part
+from clusterconsensus.runtime.versions.replay import records
+from clusterconsensus.runtime.versions.replay.recorder import Recorder
 from clusterconsensus.simulation.world.network import kind_of
 from clusterconsensus.verification.deploys import process
 from clusterconsensus.verification.deploys.deployment import Deployment
@@ -408,6 +410,108 @@ def test_copy_that_a_changed_program_has_replayed_is_not_certain():
         await cluster.start("b", COMPATIBLE)
         trust = cluster.processes["b"].member._driver.replica.local.trust
         assert trust.rank == likely(trust.changed - 1)
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("power_share", [0, 1])
+@pytest.mark.parametrize("version", [REWRITING, UPGRADED], ids=["code", "packages"])
+@pytest.mark.usefixtures("upgraded_packages")
+def test_second_start_of_a_changed_build_does_not_regain_the_rank(version, power_share):
+    async def scenario(cluster):
+        await cluster.lead("b")
+        await asyncio.sleep(3)
+        await cluster.book("b", is_checked=False)
+        await asyncio.sleep(0.01)  # the rank is recorded, but no checksum of the attributes
+        for name in "abc":
+            cluster.processes[name].crash(power_share=0)
+        ranks = []
+        for _ in range(2):
+            await cluster.start("b", version)
+            trust = cluster.processes["b"].member._driver.replica.local.trust
+            ranks.append(trust.rank)
+            cluster.processes["b"].crash(power_share=power_share)
+        assert ranks == 2 * [likely(trust.changed - 1)]
+        await cluster.start("b", version)
+        for name in "ac":
+            await cluster.start(name, FIRST)
+        await asyncio.sleep(15)
+        assert [each.turnover for each in (await cluster.states()).values()] == [1, 1, 1]
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.slow
+def test_replay_from_a_snapshot_before_the_programs_first_start_is_not_certain():
+    async def scenario(cluster):
+        await cluster.lead("b")
+        await cluster.processes["b"].run(lambda member: member.snapshot())
+        await settle(cluster, "b")
+        for name in "ac":
+            cluster.processes[name].crash(power_share=0)
+        await cluster.stop("b")
+        await cluster.start("b", COMPATIBLE)
+        trust = cluster.processes["b"].member._driver.replica.local.trust
+        assert trust.rank == certain(trust.changed)
+        cluster.processes["b"].crash(power_share=0)
+        disk = cluster.processes["b"]._disk
+        newest = max(path for path in disk.paths() if path.endswith(".snap"))
+        disk.flip(newest, disk.size(newest) - 10, 1)
+        await cluster.start("b", COMPATIBLE)
+        trust = cluster.processes["b"].member._driver.replica.local.trust
+        assert trust.rank == likely(trust.changed - 1)
+        # A snapshot of this state may follow at once, and the next start would trust the record.
+        [path] = (path for path in disk.paths() if path.endswith(records.CHECKPOINTS))
+        recorded = records.read(disk, path, list[records.Checkpoint])
+        assert max(each.rank for each in recorded) == trust.rank
+        for name in "ac":
+            await cluster.start(name, FIRST)
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("upgraded_packages")
+def test_lower_rank_is_synced_even_if_a_killed_start_has_written_it(monkeypatch):
+    def write(files, directory, name, record, *, sync, write=records.write):
+        if sync:
+            synced.append(name)
+        if name == records.PROGRAM and synced.count(name) == 1:
+            raise OSError("as if the member were killed")
+        write(files, directory, name, record, sync=sync)
+
+    async def scenario(cluster):
+        await settle(cluster, "b")
+        for name in "abc":
+            cluster.processes[name].crash(power_share=0)
+        monkeypatch.setattr(records, "write", write)
+        await cluster.start("b", UPGRADED)
+        cluster.processes["b"].crash(power_share=0)
+        await cluster.start("b", UPGRADED)
+        assert synced == 2 * [records.CHECKPOINTS, records.PROGRAM]
+        for name in "ac":
+            await cluster.start(name, FIRST)
+
+    synced = []
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.slow
+def test_recorded_rank_that_lags_is_not_certain_for_a_changed_program(monkeypatch):
+    async def scenario(cluster):
+        await settle(cluster)
+        await cluster.lead("b")
+        await cluster.book("b")
+        await asyncio.sleep(1)
+        recorded = cluster.processes["b"].member._driver.replica.local.trust.changed
+        with monkeypatch.context() as patch:
+            patch.setattr(Recorder, "on_applied", lambda _: None)
+            for _ in range(3):
+                await cluster.book("b")
+            cluster.processes["b"].crash(power_share=0)
+        await cluster.start("b", COMPATIBLE)
+        assert cluster.processes["b"].member._driver.replica.local.trust.rank == likely(recorded)
 
     Deployment(1).run(scenario)
 

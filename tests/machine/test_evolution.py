@@ -11,6 +11,7 @@ from clusterconsensus import Context
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.machine import base
+from clusterconsensus.machine.methods.signatures import LoggedItems
 
 SOURCE = """
 from collections import deque
@@ -113,7 +114,7 @@ def place_order(caller, member, value, level=FEATURE_LEVEL, *, is_detailed=True)
     change = codec.decode_change(codec.encode_change(change))
     plain_signature = msgspec.msgpack.encode(declared.signature)  # as logged before feature level 5
     signature = declared.encoded_signature if is_detailed else plain_signature
-    method, bound = base.resolve(shop, change, signature)
+    method, bound = base.resolve(shop, change, LoggedItems(signature))
     result = base.execute(shop, method, bound, Context(1, 0, 0.0, 1, level=level))
     return shop.orders[0], declared.result(codec.decode_result(codec.encode_result(result)))
 

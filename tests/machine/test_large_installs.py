@@ -221,3 +221,12 @@ def test_install_does_not_change_what_the_application_has_read():
     read = machine.value
     machine.install(io.BytesIO(holding(dict, {}).snapshot()))
     assert (machine.value, read) == ({}, {n: [n] for n in range(5000)})
+
+
+def test_new_attribute_that_cannot_hold_the_removed_data_is_no_renaming():
+    class Replaced(Machine):
+        names: list[str] = []  # noqa: RUF012
+
+    machine = Replaced()
+    machine.install(io.BytesIO(holding(list[int], [1]).snapshot()))
+    assert machine.names == []

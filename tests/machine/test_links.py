@@ -12,7 +12,7 @@ import pytest
 
 from clusterconsensus import Machine
 from clusterconsensus.codec import MsgpackCodec
-from clusterconsensus.feature_levels import FEATURE_LEVEL, LINKS_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL, LINKS_LEVEL, OWN_SNAPSHOT_LEVEL
 from clusterconsensus.machine.base import snapshot_at, snapshot_steps
 from clusterconsensus.machine.digests import graphs
 from clusterconsensus.machine.snapshots import encoder, links
@@ -173,6 +173,29 @@ def test_member_of_a_set_and_key_stay_the_object_that_is_held_elsewhere(monkeypa
     assert len(after.online) == 13
     assert after.pairs == {(1, every[0]), (1, every[3]), (2, every[19])}
     assert after.rank == {every[1]: 1, every[18]: 2}
+
+
+class Wrapping(Machine, atomic_since=None):
+    tokens: list[Token] = []  # noqa: RUF012
+    online: set[Player] = set()  # noqa: RUF012
+    host: Player | None = None
+
+    def snapshot(self):
+        return super().snapshot()
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("level", [OWN_SNAPSHOT_LEVEL - 1, OWN_SNAPSHOT_LEVEL])
+def test_own_snapshot_that_calls_the_inherited_one_keeps_shared_records_from_its_level(level):
+    machine = Wrapping()
+    machine.tokens = [Token()] * 2
+    machine.host = Player()
+    machine.online = {machine.host}
+    applier = OfflineApplier(machine, MsgpackCodec())
+    applier.level, applier.version = level, 1
+    after = installed(Wrapping(), applier.capture().state)
+    is_shared = [after.tokens[0] is after.tokens[1], after.host in after.online]
+    assert is_shared == [level >= OWN_SNAPSHOT_LEVEL] * 2
 
 
 def test_frozen_record_that_is_compared_by_identity_stays_one_object():

@@ -17,6 +17,7 @@ import pytest
 from clusterconsensus.feature_levels import FEATURE_LEVEL, KINDS_LEVEL, MISMATCHES_LEVEL
 from clusterconsensus.machine.base import snapshot_at
 from clusterconsensus.machine.snapshots import encoder
+from clusterconsensus.machine.snapshots.metadata import mismatched_in
 from tests.machine.helpers import holding
 from tests.machine.linked import Plain, graph, installed, thread
 
@@ -99,6 +100,10 @@ CASES = [
     (tuple[int, int], (1, 2, 3)),
     (Row, Row(None, Decimal(1))),
     (Row, Row("x", HUGE)),
+    (Row, "a1"),
+    (Row, ["x", "1", 2]),
+    (Sent, ["Sent", "x", 2]),
+    (set[int], {(1, (2,))}),
     (Sent | Lost, Lost(None)),
     (Listing, {"name": None, "price": Decimal(1)}),
     (Listing, {"price": Decimal(1)}),
@@ -184,3 +189,8 @@ def test_undeclared_key_of_a_typed_dict_is_saved(monkeypatch, count):
         assert graph(installed(holding(list[annotation], None), data).value) == graph(tickets)
     with pytest.raises(TypeError, match="would lose items"):
         snapshot_at(machine, MISMATCHES_LEVEL - 1)
+
+
+@pytest.mark.parametrize(("value", "names"), [(1, []), (None, ["value"])])
+def test_start_of_a_snapshot_names_the_attributes_with_mismatches(value, names):
+    assert mismatched_in([snapshot_at(holding(int, value), FEATURE_LEVEL)]) == names

@@ -16,6 +16,7 @@ from clusterconsensus.transport.tcp import TcpTransport
 from tests.machine.deploys import LOG_ONLY, NEW_FIELD, NEW_METHOD, deploy, form_cluster, reopen
 from tests.machine.versions import TRADED, summary, trade, version
 from tests.participant.helpers import STEADY, cluster
+from tests.support.patience import PATIENCE
 
 IMPORTS = (
     "from dataclasses",
@@ -64,7 +65,8 @@ def test_looser_constraint_of_one_member_does_not_stop_the_others(tmp_path, mast
             await deploy(members, "c", new.Shop())
             await members["a"].transfer_master(master)
             calls = [
-                members["c"].call(new.Shop.place, new.Order(cents=n % 20)) for n in range(1000)
+                members["c"].call(new.Shop.place, new.Order(cents=n % 20), timeout=4 * PATIENCE)
+                for n in range(1000)
             ]
             results = await asyncio.gather(*calls, return_exceptions=True)
             assert [type(each) is ApplyError for each in results] == [

@@ -121,6 +121,13 @@ def test_further_fields_are_not_sent(name, place):
     assert SECRET in repr(value)
 
 
+def test_undeclared_key_of_a_typed_dict_is_not_sent_even_if_it_is_no_text():
+    class Options(TypedDict, total=False):
+        size: int
+
+    assert [*sent_by(returning(Options, {1: SECRET}))] == [encode_canonical({})] * 2
+
+
 def test_subclass_within_a_model_is_narrowed():
     model, stored = FAMILIES["model"]
 
@@ -250,3 +257,10 @@ def test_query_sends_a_result_that_converts_to_its_annotation(annotation, value)
 def test_call_of_level_10_keeps_its_result():
     result = returning(User, STORED).apply(["get", [], {}], msgspec.structs.replace(NOW, level=10))
     assert result == STORED
+
+
+def test_further_fields_of_a_key_are_not_sent():
+    kind, stored = FAMILIES["slots"]
+    for data in sent_by(returning(dict[kind, int], {stored: 1})):
+        assert b"ada" in data
+        assert SECRET.encode() not in data

@@ -23,6 +23,8 @@ from pydantic import BaseModel, ConfigDict, PrivateAttr, RootModel
 from clusterconsensus import Machine, Settings, query, sync
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
+from clusterconsensus.machine.protection import result_copy
+from clusterconsensus.machine.protection.constants import are_constant
 from clusterconsensus.machine.protection.result_copy import copy_of_result
 from clusterconsensus.runtime import queries
 from tests.participant.helpers import cluster, run
@@ -378,6 +380,36 @@ def test_immutable_value_is_copied_only_if_it_holds_a_mutable_one(wrap, count):
     assert kept[0] is constants[0]
 
 
+@pytest.mark.parametrize(
+    "wrap", [lambda part: (1, part), lambda part: Pair(1, part), lambda part: (1, (2, (3, part)))]
+)
+def test_tuple_with_a_mutable_record_is_copied_without_a_search(wrap, monkeypatch):
+    monkeypatch.delattr(result_copy, "is_constant")
+    record = Plain(1)
+    first, second = copy_of_result([wrap(record), record])
+    record.part = 2
+    assert first == wrap(Plain(1))
+    assert type(first) is type(wrap(record))
+    second.part = 3
+    assert first == wrap(Plain(3))
+
+
+def test_deep_tuple_is_kept_unless_it_has_a_mutable_part():
+    constant, leaf = (), []
+    for _ in range(5000):
+        constant = (1, constant)
+    copied = (constant, leaf)
+    for _ in range(300):
+        copied = (copied,)
+    copied = copy_of_result(copied)
+    for _ in range(300):
+        [copied] = copied
+    assert copied[0] is constant
+    assert copied[1] == leaf
+    assert copied[1] is not leaf
+    assert copy_of_result(constant) is constant
+
+
 def test_attribute_that_a_hook_adds_to_a_frozen_record_is_copied():
     records = [*(Derived(0) for _ in range(100)), Derived(1)]
     assert copy_of_result(records, Bank())[-1].cache is not records[-1].cache
@@ -406,6 +438,27 @@ def test_generator_that_reuses_its_list_yields_each_batch(wrap):
             yield page
 
     assert list(copy_of_result(batches(), Bank())) == [wrap([0]), wrap([1]), wrap([2])]
+
+
+def test_constant_that_the_items_of_a_generator_share_is_examined_once(monkeypatch):
+    def note(types, are_scalars=result_copy._are_scalars):
+        examined.append(None)
+        return are_scalars(types)
+
+    examined, shared = [], tuple((number, number) for number in range(50))
+    monkeypatch.setattr(result_copy, "_are_scalars", note)
+    rows = list(copy_of_result((number, shared) for number in range(500)))
+    assert all(part is shared for _, part in rows)
+    assert 500 <= len(examined) < 600
+
+
+@pytest.mark.parametrize("kind", [tuple, list, frozenset])
+def test_large_constant_among_scalars_is_left_to_the_copy_which_examines_it_once(kind):
+    shared = tuple(range(1000))
+    row = kind([*range(100), shared])
+    assert not are_constant(row)
+    assert are_constant(kind([*range(100), shared[:50]]))
+    assert any(part is shared for part in copy_of_result(row))
 
 
 def test_items_of_a_generator_do_not_each_copy_the_state_that_they_share():

@@ -282,6 +282,16 @@ def test_plain_or_annotated_field_arrives_exactly(annotation, left, caplog):
     assert caplog.messages == []
 
 
+def test_bytes_without_an_annotation_do_not_displace_a_plain_field():
+    sent = Refusal("no")
+    sent.body = bytes(1_400)
+    sent.reason = "x" * 200
+    error = arrived(sent)
+    assert error.reason == sent.reason
+    with pytest.raises(AttributeError, match="2,000 bytes"):
+        error.body  # noqa: B018
+
+
 @dataclass(eq=False)
 class Offer:
     item: str

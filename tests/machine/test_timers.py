@@ -65,7 +65,12 @@ def test_master_with_a_fast_clock_makes_no_early_call():
     simulated(scenario)
 
 
+class KeepingAlarm(Alarm, atomic_since=None):
+    """Keeps the times of its failed calls."""
+
+
 @pytest.mark.slow
+@pytest.mark.parametrize("state", [Alarm, KeepingAlarm])
 @pytest.mark.parametrize(
     ("fault", "text"),
     [
@@ -74,16 +79,17 @@ def test_master_with_a_fast_clock_makes_no_early_call():
         ("query", "in a query"),
     ],
 )
-def test_failing_timer_backs_off_warns_and_recovers(fault, text, caplog):
+def test_failing_timer_backs_off_warns_and_recovers(state, fault, text, caplog):
     async def scenario(cluster):
         master = cluster.machines["a"]
         await submit(master, "set", 0, fault)
         await asyncio.sleep(70)
         assert 10 <= statistics(master).failures <= 13
         assert statistics(master).backoff_seconds == 10
-        pauses = [after - before for before, after in pairwise(await read(master, "rung_at"))]
+        rung_at = await read(master, "rung_at")
+        pauses = [after - before for before, after in pairwise(rung_at)]
         assert all(0.2 <= each <= 10.3 for each in pauses)
-        assert bool(pauses) == (fault == "body")
+        assert bool(rung_at) == bool(pauses) == (fault == "body" and state is KeepingAlarm)
         await submit(master, "set", 0.5)
         await asyncio.sleep(1)
         assert statistics(master).backoff_seconds == 0
@@ -91,7 +97,7 @@ def test_failing_timer_backs_off_warns_and_recovers(fault, text, caplog):
         assert late <= 0.2
 
     with caplog.at_level(logging.WARNING, "clusterconsensus"):
-        simulated(scenario, names="a")
+        simulated(scenario, state, names="a")
     warnings = [each for each in caplog.messages if "the timer ring failed" in each]
     assert len(warnings) == 2
     assert text in warnings[0]

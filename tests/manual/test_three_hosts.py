@@ -33,6 +33,7 @@ PORTS = (
     "7201",
     "7202",
     "7203",
+    "7300",
     "8000",
 )
 ORDER = re.compile(r"^order \d+$", re.MULTILINE)
@@ -41,6 +42,15 @@ SCP = """scp() {
     for target; do :; done
     while [ $# -gt 1 ]; do cp "$1" "$HOME/../${target%%:*}/${target#*:}"; shift; done
 }
+"""
+WORKER = """
+import asyncio
+from clusterconsensus.client import Client
+{program}
+async def main():
+    async with lifespan(app):
+        print((await buy(12, "ada")).expires, await show(12))
+asyncio.run(main())
 """
 
 
@@ -233,3 +243,55 @@ def test_class_survives_a_kill_on_three_hosts_and_continues_as_a_service(site):
         site.profile = ""
         site.blocks |= {"worker": worker, "worker-output": "sold 9"}
         site.run("worker")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
+@pytest.mark.needs("curl")
+def test_seat_service_is_deployed_and_restored_and_serves_a_client_after_a_kill(site):
+    site.blocks = examples("service-on-hosts")
+    program = example("service/program")
+    for host in HOSTS:
+        site.write(host, "seat_service.py", program)
+    site.run("certificates", shows_output=False)
+    site.write_variables("etc/shop/env", site.take("variables"))
+    command = re.search(r"^ExecStart=/srv/shop/venv/bin/(.*)", site.take("unit"), re.M)[1]
+    script = f"set -a; . /etc/shop/env; exec {command.replace('8000', site.ports['8000'])}"
+    site.blocks["replay"] = """# b
+        set -a; . /etc/shop/env
+        clusterconsensus replay /var/lib/seats --state seat_service:Seats --previous ../a
+    """
+    site.blocks["client"] = """# a
+        set -a; . /etc/shop/worker.env
+        cp ../laptop/certs/client-app.* /etc/shop
+        python worker.py
+    """
+    site.write("a", "etc/shop/worker.env", site.take("worker-variables"))
+    program = re.sub(r"(?s)Participant\.from_env.*?\n\)", "Client.from_env()", program)
+    site.write("a", "worker.py", WORKER.format(program=program))
+
+    def start_all():
+        for host in "abc":
+            site.servers[host] = stack.enter_context(site.shell(host, script))
+        until(lambda: all(map(site.responds, "abc")))
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(site.servers.clear)
+        start_all()
+        output = site.run("operate", shows_output=False)
+        assert '"ada"\n' in output
+        assert "seats: all is well" in output
+        assert "saved and verified" in output
+        site.run("replay", shows_output=False)
+
+        for host in "abc":
+            site.servers[host].end()
+            (site.root / host / "var/lib/seats").rename(site.root / host / "old")
+        next((site.root / "b").glob("seats-*.snap")).rename(site.root / "b/backup.snap")
+        site.run("restore", shows_output=False)
+        start_all()
+        site.run("add", shows_output=False)
+
+        site.servers["b"].end()
+        assert site.run("client", shows_output=False) == "None {'customer': 'ada'}\n"
+    assert site.blocks == {}

@@ -12,7 +12,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -35,8 +35,6 @@ from clusterconsensus.storage.files import Files, RealFiles, WritableFile
 from tests.harness.ports import Ports
 from tests.support.patience import PATIENCE, until
 
-T = TypeVar("T")
-
 FAST = Settings(
     heartbeat_seconds=0.04,
     election_timeout_seconds=0.3,
@@ -57,7 +55,7 @@ UNHURRIED = msgspec.structs.replace(
 """No pause within a test causes an election, or a warning about a blocked process."""
 
 
-def run(main: Coroutine[None, None, T]) -> T:
+def run[T](main: Coroutine[None, None, T]) -> T:
     """Run a coroutine with a timeout, and assert that nothing is left running."""
 
     async def checked() -> T:

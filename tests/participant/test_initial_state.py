@@ -27,7 +27,7 @@ from clusterconsensus import (
     StateFailedError,
     sync,
 )
-from clusterconsensus.runtime.initial_state import MAX_ENTRY_BYTES
+from clusterconsensus.runtime.initial_state import MAX_ENTRY_BYTES, InitialState
 from clusterconsensus.storage import backup, disaster_recovery
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.segments import HEADER_BYTES
@@ -389,6 +389,28 @@ def test_listed_member_warns_when_its_preloaded_data_is_replaced(tmp_path, caplo
             assert await items_of(members[1]) == {}
         assert len(warnings_of(caplog, "replaces this member's own")) == 1
 
+    run(main())
+
+
+@pytest.mark.parametrize("preloaded", ["", "x" * 100], ids=len)
+def test_shorter_snapshot_of_an_older_founder_is_no_loss(tmp_path, caplog, monkeypatch, preloaded):
+    class Shop(Machine):
+        name: str = ""
+
+    def as_in_0_17(self, event, *names, attach_to=InitialState.attach_to):
+        event = attach_to(self, event, *names)
+        content = msgspec.msgpack.decode(event.initial)
+        del content["(metadata)"]["(atomic)"]["atomic"][2:]
+        return replace(event, initial=msgspec.msgpack.encode(content))
+
+    async def main():
+        states = {"a": Shop(), "b": Shop()}
+        states["b"].name = preloaded
+        async with listed(tmp_path, states) as members:
+            assert await members[1].read(lambda shop: shop.name) == ""
+        assert len(warnings_of(caplog, "replaces this member's own")) == bool(preloaded)
+
+    monkeypatch.setattr(InitialState, "attach_to", as_in_0_17)
     run(main())
 
 

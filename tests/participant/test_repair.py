@@ -329,7 +329,7 @@ def test_bit_flip_in_a_store_master_is_outvoted_under_steady_writes(tmp_path):
         async with cluster(tmp_path) as ports, contextlib.AsyncExitStack() as stack:
             addresses = {name: ports.member(name).address for name in "abc"}
             stores = [
-                Store(name, members=addresses, directory=tmp_path / name, settings=FAST)
+                Store(name, members=addresses, directory=tmp_path / name, settings=STEADY)
                 for name in "abc"
             ]
             for store in stores:

@@ -184,7 +184,7 @@ def test_installed_system_keeps_its_balances_through_a_kill(tmp_path, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["atomic", "tls", "large_baseline"])
+@pytest.mark.parametrize("name", ["baseline", "tls", "large_baseline"])
 def test_other_case_of_a_client_keeps_its_balances(tmp_path, name):
     values = scenarios.take_turn(name, tmp_path / name, seconds=0.1, calls_only=True)
     assert values.keys() == {"write", "read", "many_keys", "reads", *BLOCKING_ROWS}

@@ -4,7 +4,7 @@ stands."""
 import asyncio
 import math
 from collections.abc import Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.consensus.events import OpenSessionLocal
@@ -27,14 +27,12 @@ from clusterconsensus.settings import Settings
 from clusterconsensus.state import Codec, Context, Readable, State
 from clusterconsensus.verification.mutants.fake_host import FakeHost
 
-T = TypeVar("T")
-
 BALLOT = Ballot(1, Incarnation("a@1"))
 OWNER = Incarnation("o@1")
 CODEC = MsgpackCodec()
 
 
-def run(main: Coroutine[None, None, T]) -> T:
+def run[T](main: Coroutine[None, None, T]) -> T:
     """Run a coroutine with a timeout."""
     return asyncio.run(asyncio.wait_for(main, 60))
 

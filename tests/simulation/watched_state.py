@@ -5,10 +5,8 @@ from typing import Any
 
 from clusterconsensus.machine.protection.forbidden_calls import (
     ADVICE,
-    Arguments,
     CallDetector,
     ForbiddenCall,
-    Result,
 )
 from clusterconsensus.state import Context, Readable, State
 
@@ -55,7 +53,7 @@ class _Watched:
         return getattr(self._state, name)
 
     @staticmethod
-    def _listen(
+    def _listen[**Arguments, Result](
         function: Callable[Arguments, Result], *arguments: Arguments.args, **named: Arguments.kwargs
     ) -> Result:
         detector = CallDetector()

@@ -41,6 +41,7 @@ async def queued(setup, prefix, work):
     return task
 
 
+@pytest.mark.slow_with(kind=["blocking"])
 @pytest.mark.sample(2, "kind")
 @on(*contract.ALL)
 async def test_locks_admit_one_waiter_at_a_time_in_order(setup):

@@ -19,6 +19,7 @@ from tests.store.random_changes import (
     level_8_digest,
     level_9_digest,
     level_10_digest,
+    level_11_digest,
 )
 from tests.store.states import reloaded
 
@@ -88,9 +89,10 @@ def test_random_changes_of_level_9_have_the_results_and_snapshots_of_the_release
 
 
 @pytest.mark.slow
-def test_random_changes_of_level_10_have_the_results_and_snapshots_of_the_release():
+@pytest.mark.parametrize("digest", [level_10_digest, level_11_digest])
+def test_random_changes_of_levels_10_and_11_have_the_results_and_snapshots_of_0_17(digest):
     printed_by_b16ba6d7 = "6fd1cf5d396b9508c31b352598e7df744f4d16465cb3d33143837d8c7688f725"
-    assert level_10_digest(20, reloaded) == printed_by_b16ba6d7
+    assert digest(20, reloaded) == printed_by_b16ba6d7
 
 
 def test_entry_with_a_gigabyte_result_replays_without_building_it():

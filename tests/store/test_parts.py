@@ -2,8 +2,10 @@
 
 import pytest
 
+from clusterconsensus.calls import Permission
 from clusterconsensus.store import WaitTimeoutError
 from clusterconsensus.testing import BlockingTemporaryStore
+from tests.store.client.rig import simulate
 from tests.store.virtual import in_virtual_time
 
 
@@ -61,6 +63,20 @@ async def test_barrier_does_not_end_the_round_that_has_its_key(cluster):
             with pytest.raises(ValueError, match="shares its key with a double barrier"):
                 await change()
         assert await store.entry("barrier/db/ready") == began
+
+
+@pytest.mark.parametrize("name", ["deploy", "ready", "db/migrated"])
+def test_client_that_may_not_read_raises_and_lowers_a_barrier(name):
+    async def main(rig):
+        [store] = await rig.cluster("a")
+        client = await rig.client(permissions=frozenset({Permission.SUBMIT}))
+        await client.barrier(name).raise_()
+        with pytest.raises(WaitTimeoutError):
+            await store.barrier(name).wait(timeout=1)
+        await client.barrier(name).lower()
+        await store.barrier(name).wait(timeout=1)
+
+    simulate(main)
 
 
 @in_virtual_time

@@ -141,4 +141,4 @@ def test_large_compaction_frees_its_history_over_several_iterations(monkeypatch)
 
     asyncio.run(main())
     assert held[-1] == 0
-    assert max(map(int.__sub__, held, held[1:])) <= 1000
+    assert max(map(int.__sub__, held, held[1:], strict=False)) <= 1000

@@ -154,7 +154,11 @@ async def test_prefix_within_a_queue_deletes_no_other_key(cluster):
 
 @pytest.mark.parametrize(
     "name",
-    [b"/" * 200, b"x" * (MAX_KEY_BYTES - 9), b"x" * 60_000 + b"/" * 100],
+    [
+        b"/" * 200,
+        b"x" * (MAX_KEY_BYTES - 9),
+        pytest.param(b"x" * 60_000 + b"/" * 100, marks=pytest.mark.slow),
+    ],
     ids=["deep", "long", "both"],
 )
 @in_virtual_time

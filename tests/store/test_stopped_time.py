@@ -163,6 +163,7 @@ async def test_no_request_sees_an_expired_key_during_a_backlog(rig, monkeypatch,
 
 @pytest.mark.parametrize("limit", ["MAX_EXAMINED_KEYS", "MAX_REVOKED_LEASES"])
 @simulated
+@pytest.mark.slow
 async def test_request_with_too_many_expired_keys_fails_until_they_are_deleted(
     rig, monkeypatch, limit
 ):

@@ -8,9 +8,6 @@ tests with the marker ``slow``, as ``make slow`` does.
 import os
 import zlib
 from collections.abc import Collection, Iterable
-from typing import TypeVar
-
-AnyT = TypeVar("AnyT")
 
 IS_FULL = os.environ.get("SEARCH") == "full"
 
@@ -20,7 +17,7 @@ def how_many(part: int, full: int, variable: str = "") -> int:
     return int(os.environ.get(variable) or (full if IS_FULL else part))
 
 
-def combined(every: Iterable[AnyT], part: Collection[AnyT]) -> list[AnyT]:
+def combined[AnyT](every: Iterable[AnyT], part: Collection[AnyT]) -> list[AnyT]:
     """Return a subset of combinations that covers each value; in ``make search``, return the
     rest."""
     return [one for one in every if (one in part) is not IS_FULL]

@@ -156,7 +156,7 @@ class CreatedError(Exception):
         (sync.Participant, clusterconsensus.Participant, "participant.Participant"),
         (sync.Client, Client, "client.Client"),
         (sync.StoreClient, store.StoreClient, "store.client.StoreClient"),
-        (sync.Store, store.SharedStore, "store.store.Store"),
+        (sync.Store, store.SharedStore, "store.Store"),
     ],
 )
 def test_constructor_passes_on_every_argument(blocking, original, place, monkeypatch):

@@ -1,5 +1,6 @@
 """An object that is passed to another process is refused with the remedy."""
 
+import copy
 import pickle
 from contextlib import closing
 
@@ -44,3 +45,13 @@ def test_objects_in_use_are_not_pickled():
             assert_refused(lock)
         assert_refused(lease)
         assert_refused(store)
+
+
+def test_shallow_copy_is_allowed_and_is_not_pickled_either(tmp_path):
+    member = Store("a", members={"a": ADDRESS}, directory=tmp_path)
+    for original in (StoreClient(ADDRESS), member, member.participant):
+        copied = copy.copy(original)
+        assert copied is not original
+        assert type(copied) is type(original)
+        assert vars(copied) == vars(original)
+        assert_refused(copied)

@@ -235,7 +235,7 @@ def test_no_task_raises_for_call_of_a_job_thread_that_fails():
     check(main, NoMasterError)
 
 
-@no_task_raises("Call._run")
+@no_task_raises("LoopCall._run")
 def test_no_task_raises_for_blocking_call_that_fails():
     with (
         Ports() as ports,

@@ -109,6 +109,7 @@ def test_suite_detects_unbounded_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "are kept for a peer that is gone" in found(Hasty, "test_what_waits_is_bounded")
 
 
+@pytest.mark.slow
 def test_suite_detects_transport_that_does_not_reconnect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer, "BACKOFF_SECONDS", 3_600.0)
     monkeypatch.setattr(peer, "MAX_BACKOFF_SECONDS", 3_600.0)

@@ -5,7 +5,6 @@ import gc
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 import clusterconsensus
 from clusterconsensus.consensus.types import Member
@@ -14,8 +13,6 @@ from clusterconsensus.transport.frames import Hello, Open, encode_control, encod
 from clusterconsensus.transport.tcp import TcpTransport
 from clusterconsensus.transport.tls import Tls
 from tests.harness.ports import free_ports
-
-T = TypeVar("T")
 
 SMALL = Settings(
     max_change_bytes=KIB,
@@ -44,7 +41,7 @@ class Recorder:
         self.lost.append(member)
 
 
-def run(main: Coroutine[None, None, T]) -> T:
+def run[T](main: Coroutine[None, None, T]) -> T:
     """Run a coroutine, and assert that nothing is left running or unclosed."""
 
     async def checked() -> T:

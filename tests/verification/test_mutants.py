@@ -149,8 +149,8 @@ def test_every_mutant_patch_is_fully_reverted() -> None:
     original = list(map(code, functions))
     for name in MUTANTS:
         with apply(name):
-            assert not all(map(is_, map(code, functions), original)), name
-        assert all(map(is_, map(code, functions), original)), name
+            assert not all(map(is_, map(code, functions), original, strict=True)), name
+        assert all(map(is_, map(code, functions), original, strict=True)), name
     assert tell(story) == before
 
 

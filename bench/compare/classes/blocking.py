@@ -16,7 +16,7 @@ from bench.support.processes import Command, die_with_parent, serve_blocking
 
 DEPOSIT = "UPDATE accounts SET balance = balance + %s WHERE name = %s RETURNING balance"
 
-Deposit = Callable[[str], object]
+type Deposit = Callable[[str], object]
 
 
 def _on_class(target: ClientTarget, threads: int, stack: ExitStack) -> list[Deposit]:

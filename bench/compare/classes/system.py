@@ -7,14 +7,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from bench.support.processes import BenchError, environment
 from tests.harness.processes import ENDING_WITH_PARENT, ROOT, Process
-
-ResultT = TypeVar("ResultT")
 
 SERVERS = ("a", "b", "c")
 """The first one leads at the start. The caller uses the last one, if it has a choice."""
@@ -66,7 +63,9 @@ class Host:
         """Start ``python -m module``, and return its process id."""
         return self.spawn(name, [sys.executable, "-m", module, *arguments], variables)
 
-    async def await_start(self, what: str, attempt: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    async def await_start[ResultT](
+        self, what: str, attempt: Callable[[], Awaitable[ResultT]]
+    ) -> ResultT:
         """Repeat an attempt until it raises no error, and return its result."""
         deadline = time.monotonic() + START_SECONDS
         while True:

@@ -24,7 +24,7 @@ LONE_TASKS = 3
 RATES = ("throttled_3", "backlog")
 """The rows whose unit is operations per second. The others are in milliseconds."""
 
-Samples = Iterator[tuple[str, float]]
+type Samples = Iterator[tuple[str, float]]
 
 
 def _requests(system: Deployment, seconds: float) -> Samples:

@@ -21,7 +21,7 @@ KEYS_PER_TRANSACTION = 125
 ARRIVAL_SECONDS = 0.03
 """The interval at which the waiters of one process join a lock's queue."""
 
-Interval = tuple[float, float]
+type Interval = tuple[float, float]
 
 
 class Application:

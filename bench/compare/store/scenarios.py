@@ -24,7 +24,7 @@ CONTENDERS_PER_PROCESS = 10
 TURNS, BRIEF_TURNS = 7, 3
 """How often each variant is measured for one figure. Rows with long turns get half as many."""
 
-Measurement = Callable[[str], float]
+type Measurement = Callable[[str], float]
 """Measures the variant with this name once."""
 
 

@@ -45,10 +45,10 @@ def _cluster(directory: Path, kind: str) -> Iterator[tuple[Child, str]]:
     """Run three members, and return the master with its address for clients."""
     directory.mkdir()
     addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
-    members = ",".join(map("{}={}".format, "abc", addresses))
+    members = ",".join(map("{}={}".format, "abc", addresses, strict=False))
     with contextlib.ExitStack() as stack:
         children = []
-        for name, admin in zip("abc", addresses[3:], strict=True):
+        for name, admin in zip("abc", addresses[3:], strict=False):
             arguments = ["member", name, kind, str(directory / name), members, admin]
             child = Child(name, CHILD, arguments, directory / f"{name}.log")
             children.append(stack.enter_context(child))

@@ -112,10 +112,10 @@ def _start(
         return stack.enter_context(Child(name, CHILD, words, place / f"{name}.log"))
 
     addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
-    listed = ",".join(map("{}={}".format, "abc", addresses))
+    listed = ",".join(map("{}={}".format, "abc", addresses, strict=False))
     members = [
         start(name, "member", name, str(place / name), listed, address)
-        for name, address in zip("abc", addresses[3:], strict=True)
+        for name, address in zip("abc", addresses[3:], strict=False)
     ]
     caller = start("caller", "client", addresses[3])
     watcher = members[0] if variant.is_local else start("watcher", "client", addresses[3])

@@ -62,7 +62,9 @@ def measure(figures: Figures, directory: Path, *, quick: bool) -> None:
         call(a, "lead", member="a")
         call(a, "fill", count=orders)
         taken = [call(each, "snapshot") for each in (c, b, a)]
-        record("snapshot_block", Pause(*map(max, *map(msgspec.structs.astuple, taken))))
+        record(
+            "snapshot_block", Pause(*map(max, *map(msgspec.structs.astuple, taken), strict=True))
+        )
 
         call(a, "write")
         time.sleep(steady_seconds)

@@ -85,9 +85,9 @@ class Cluster:
     def __init__(self, directory: Path, source: Path) -> None:
         directory.mkdir()
         addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
-        self.clients = dict(zip("abc", addresses[3:], strict=True))
+        self.clients = dict(zip("abc", addresses[3:], strict=False))
         self.running: dict[str, Child] = {}
-        self._peers = ",".join(map("{}={}".format, "abc", addresses))
+        self._peers = ",".join(map("{}={}".format, "abc", addresses, strict=False))
         self._directory = directory
         self._source = source
         self._longest: list[dict[str, float]] = []

@@ -7,6 +7,11 @@ and the commands, and ``relay`` adds the streams of the other members to it.
 Needs ``pip install 'clusterconsensus[http]'``, and ``[prometheus]`` for metrics.
 """
 
-from clusterconsensus.admin.listener import Admin
+from clusterconsensus.transport.extras import needs_extra
+
+try:
+    from clusterconsensus.admin.listener import Admin
+except ModuleNotFoundError as missing:
+    raise needs_extra(__name__, missing) from None
 
 __all__ = ["Admin"]

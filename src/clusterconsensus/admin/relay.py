@@ -24,7 +24,7 @@ RETRY_SECONDS = 1.0
 
 _CLUSTER_ID = re.compile(rb'"cluster_id":"([^"]*)"')
 
-Others = Callable[[], Mapping[str, str]]
+type Others = Callable[[], Mapping[str, str]]
 
 
 async def relay_all(

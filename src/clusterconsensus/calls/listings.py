@@ -4,7 +4,7 @@ Names and values are for display: they are escaped and shortened. Times are Unix
 """
 
 import codecs
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -16,8 +16,6 @@ MAX_ROWS = 1000
 
 SHOWN_PROCESSES = 10
 """A row describes this many holders, and as many waiters."""
-
-RowT = TypeVar("RowT")
 
 
 def display(data: bytes) -> str:
@@ -121,7 +119,7 @@ class LeaseRow(msgspec.Struct, frozen=True):
     keys: list[str]
 
 
-class Listing(msgspec.Struct, Generic[RowT], frozen=True):
+class Listing[RowT](msgspec.Struct, frozen=True):
     """One page of a listing."""
 
     rows: list[RowT]

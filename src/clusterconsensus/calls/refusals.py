@@ -8,13 +8,11 @@ import sys
 from contextlib import suppress
 from importlib import import_module
 from pathlib import PurePath
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from clusterconsensus.calls.refusal_fields import encode_fields, set_fields
 from clusterconsensus.errors import RECEIVED, ConsensusError, Refusal, blank_error
 from clusterconsensus.util.lazy_imports import THREAD
-
-ErrorT = TypeVar("ErrorT", bound=ConsensusError)
 
 has_deferred = False
 """Whether a thread of the library has ever left a lazy import to ``finished_in_caller``."""
@@ -40,7 +38,7 @@ def classes_of(refusal: Refusal) -> str:
     return "\n".join(filter(None, [*names, encode_fields(refusal)]))
 
 
-def marked(error: ErrorT, refused: Refused) -> ErrorT:
+def marked[ErrorT: ConsensusError](error: ErrorT, refused: Refused) -> ErrorT:
     """Return an error, after recording the refusal that it stands for."""
     vars(error)[RECEIVED] = refused
     return error
@@ -53,7 +51,7 @@ def received(error: ConsensusError) -> Refused | None:
     return vars(error).get(RECEIVED)
 
 
-def with_own_class(error: ErrorT) -> ErrorT | Refusal:
+def with_own_class[ErrorT: ConsensusError](error: ErrorT) -> ErrorT | Refusal:
     """Return the refusal that an error stands for, or the error if this program lacks the class."""
     global has_deferred
     if (refused := received(error)) is None:
@@ -105,6 +103,8 @@ def _lazy_modules_for(name: str) -> set[str]:
     found = set()
     for lazy in set(sys.lazy_modules):
         parent, _, last = lazy.rpartition(".")
+        if lazy.startswith("clusterconsensus."):  # the library defines no refusal
+            continue
         if f"{module}.".startswith(f"{lazy}."):
             found.add(lazy)
         elif parent and last == outermost:

@@ -5,13 +5,10 @@ or for room in a full store, instead of raising.
 """
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from celery.exceptions import BackendGetMetaError, BackendStoreError, OperationalError
 
 from clusterconsensus.celery.outages import BlockingStore, call_store
-
-ResultT = TypeVar("ResultT")
 
 
 class ChordStartError(BackendStoreError, OperationalError):
@@ -21,7 +18,7 @@ class ChordStartError(BackendStoreError, OperationalError):
     """
 
 
-def read_store(
+def read_store[ResultT](
     store: BlockingStore, read: Callable[[], ResultT], *, waits_for_store: bool = False
 ) -> ResultT:
     """Return the result of ``read``, and raise the store's errors as ``BackendGetMetaError``."""
@@ -31,7 +28,7 @@ def read_store(
         raise BackendGetMetaError(str(error)) from error
 
 
-def write_store(
+def write_store[ResultT](
     store: BlockingStore, write: Callable[[], ResultT], *, waits_for_store: bool = False
 ) -> ResultT:
     """Return the result of ``write``, and raise the store's errors as ``BackendStoreError``."""

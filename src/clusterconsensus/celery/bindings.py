@@ -38,12 +38,12 @@ class Binding(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.pattern.startswith(_NO_ROUTING_KEY)
 
     @property
-    def marker(self) -> "Binding":
+    def marker(self) -> Binding:
         """The marker of this binding."""
         return msgspec.structs.replace(self, pattern=_NO_ROUTING_KEY + self.pattern)
 
     @property
-    def unmarked(self) -> "Binding":
+    def unmarked(self) -> Binding:
         """The binding of this marker, or else this binding itself."""
         return msgspec.structs.replace(self, pattern=self.pattern.removeprefix(_NO_ROUTING_KEY))
 
@@ -70,7 +70,7 @@ class Binding(msgspec.Struct, frozen=True, omit_defaults=True):
         prefix = _prefix_of_exchange(access, self.exchange)
         return f"{prefix}{quote(self.queue, safe='')}/{quote(self.pattern)}"
 
-    def has_route_of(self, other: "Binding") -> bool:
+    def has_route_of(self, other: Binding) -> bool:
         """Return whether two bindings lead the same messages to the same queue."""
         route = (self.exchange, self.queue, self.pattern)
         return route == (other.exchange, other.queue, other.pattern)

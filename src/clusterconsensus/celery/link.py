@@ -19,7 +19,6 @@ from kombu.exceptions import OperationalError
 
 from clusterconsensus.celery.outages import (
     BlockingStore,
-    ResultT,
     UnavailableError,
     call_in_loop,
     call_store,
@@ -28,7 +27,7 @@ from clusterconsensus.celery.outages import (
 from clusterconsensus.celery.stores import StoreAccess
 from clusterconsensus.errors import OutcomeUnknownError
 from clusterconsensus.store.base_store import BaseStore
-from clusterconsensus.sync.call_queue import Call
+from clusterconsensus.sync.call_queue import LoopCall
 from clusterconsensus.sync.wrapper import StoreLoop
 
 PROBE_SECONDS = 0.25
@@ -152,11 +151,11 @@ class StoreLink:
     async def _read_any_key(self, store: BaseStore) -> None:
         await store.get(self.access.key_prefix)
 
-    def call(self, call: Callable[[], ResultT], *, is_idempotent: bool = True) -> ResultT:
+    def call[ResultT](self, call: Callable[[], ResultT], *, is_idempotent: bool = True) -> ResultT:
         """Make a request through the blocking store."""
         return self._attempt(lambda: call_store(self.store, call, is_idempotent=is_idempotent))
 
-    def call_async(
+    def call_async[ResultT](
         self, function: Callable[[BaseStore], Awaitable[ResultT]], *, is_idempotent: bool = True
     ) -> ResultT:
         """Make requests through the async store, and wait for their result."""
@@ -164,7 +163,7 @@ class StoreLink:
             lambda: call_in_loop(self.store, function, is_idempotent=is_idempotent)
         )
 
-    def _attempt(self, request: Callable[[], ResultT]) -> ResultT:
+    def _attempt[ResultT](self, request: Callable[[], ResultT]) -> ResultT:
         """Make a request, and record an outage, so that the next requests fail quickly."""
         self.probe_after_failure()
         try:
@@ -200,11 +199,11 @@ class StoreLink:
             failures.unknown_outcome = cause
             raise UnavailableError(str(error)) from cause
 
-    def begin(
+    def begin[ResultT](
         self,
         function: Callable[[BaseStore], Awaitable[ResultT]],
         *,
         on_done: Callable[[], None] | None = None,
-    ) -> Call[ResultT]:
+    ) -> LoopCall[ResultT]:
         """Start work in the store's event loop, after the work that was begun earlier."""
         return call_store(self.store, partial(StoreLoop(self.store).begin, function, on_done))

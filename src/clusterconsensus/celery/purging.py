@@ -13,6 +13,7 @@ import math
 import time
 from collections.abc import Sequence
 from functools import partial
+from itertools import batched
 
 from clusterconsensus.celery import messages
 from clusterconsensus.celery.link import StoreLink
@@ -69,9 +70,8 @@ async def empty_queue(store: BaseStore, access: StoreAccess, queue: str) -> int:
     name = access.queue_name(queue)
     delay_keys = await _read_delay_keys(store, access, name)
     count = await store.queue(name).clear()
-    for start in range(0, len(delay_keys), MAX_OPERATIONS):
-        page = [Range(key) for key in delay_keys[start : start + MAX_OPERATIONS]]
-        found = await store.ask_all(page)
+    for page in batched(delay_keys, MAX_OPERATIONS, strict=False):
+        found = await store.ask_all([Range(key) for key in page])
         await _remove_if_stray(store, [kv for each in found for kv in each.kvs])
     return count
 

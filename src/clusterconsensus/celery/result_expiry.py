@@ -2,7 +2,6 @@
 
 import math
 from datetime import timedelta
-from typing import TypeAlias
 
 from celery import states
 from celery.backends.base import Backend
@@ -13,7 +12,7 @@ from clusterconsensus.store.model.limits import MAX_TTL_SECONDS
 MIN_CHORD_SECONDS = 24 * 3600
 """A short ``result_expires`` must not end a chord whose parts are slow."""
 
-Expiry: TypeAlias = float | str | timedelta | None
+type Expiry = float | str | timedelta | None
 """A duration as applications configure it. A text usually comes from an environment variable."""
 
 
@@ -53,7 +52,7 @@ def parse_ttl(name: str, expiry: Expiry) -> float | None:
         seconds = expiry.total_seconds() if isinstance(expiry, timedelta) else float(expiry)
     except OverflowError:
         seconds = math.inf
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         seconds = math.nan
     if math.isnan(seconds) or seconds < 0:
         raise ImproperlyConfigured(

@@ -1,7 +1,7 @@
 """Makes a task's record fit into one value, by shortening what Celery has added to its result."""
 
 from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any
 
 from celery import states
 from celery.backends.base import Backend
@@ -20,7 +20,7 @@ KEPT_ITEMS = 10
 
 MAX_REMEMBERED_TASKS = 1024
 
-TaskMeta: TypeAlias = dict[str, Any]
+type TaskMeta = dict[str, Any]
 """Celery's record of a task, with its ``status`` and ``result``."""
 
 

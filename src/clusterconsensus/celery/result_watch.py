@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable
 from contextlib import aclosing, closing, suppress
 from functools import partial
+from itertools import batched
 
 from celery import exceptions
 
@@ -89,8 +90,7 @@ def wait_for_values(
 async def read_keys(store: BaseStore, keys: list[bytes]) -> list[RangeResult]:
     """Return a result for each key. Each page of keys is one linearizable read."""
     results = []
-    for start in range(0, len(keys), MAX_OPERATIONS):
-        page = keys[start : start + MAX_OPERATIONS]
+    for page in batched(keys, MAX_OPERATIONS, strict=False):
         results += await store.ask_all([Range(key) for key in page])
     return results
 

@@ -51,7 +51,7 @@ class _Waiter:
 
 _Group = dict[_Waiter, None]
 """Watches that need the same response."""
-_Batch = dict[Known, _Group]
+type _Batch = dict[Known, _Group]
 
 
 class Polls:

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec import Raw
 
-from clusterconsensus.codec.containers import has_lost_option
+from clusterconsensus.codec.containers import any_collection, has_lost_option
 from clusterconsensus.codec.kinds import (
     BINARY,
     CONTAINERS,
@@ -21,6 +21,7 @@ from clusterconsensus.codec.kinds import (
     Shape,
     kind_of,
 )
+from clusterconsensus.codec.nesting import MANY, kinds_in
 from clusterconsensus.codec.part_types import UNDECLARED, annotated_parts, forms_in, forms_of
 from clusterconsensus.codec.records import is_model, is_record, origin_of
 
@@ -51,7 +52,7 @@ class LostTypes:
         Raises:
             TypeError: such a part would arrive as another value, as text for a ``Decimal``.
         """
-        if not self.has_untyped_part or _are_equal(sent, arrived):
+        if not self.has_untyped_part or _are_equal(sent, arrived) or _is_plain_data(sent):
             return
         before = _types_in(_untyped_parts([sent], self._annotation))
         if all(issubclass(each, _KEEP_CONTENT) for each in before):
@@ -87,8 +88,8 @@ def check_options(sent: object, arrived: object) -> None:
             f"a {type(sent).__name__} would lose its maxlen or factory: pass only its items, and "
             "let the receiver build it"
         )
-    if not is_model(type(sent)):
-        parts = kind_of(type(sent)).parts(sent)
+    parts = () if is_model(type(sent)) else kind_of(type(sent)).parts(sent)
+    if len(parts) < MANY or any_collection(kinds_in(list(parts))):
         for part, other in zip(parts, kind_of(type(arrived)).parts(arrived), strict=False):
             check_options(part, other)
 
@@ -98,6 +99,21 @@ def _are_equal(sent: object, arrived: object) -> bool:
         return bool(sent == arrived)
     except Exception:  # equality is the application's code, and may follow a private cycle
         return False
+
+
+def _is_plain_data(value: object) -> bool:
+    """Return whether a value has only dicts, lists, tuples and scalars. This is a shortcut."""
+    parts: list[Any] = [value]
+    for part in parts:  # the list grows
+        cls = type(part)
+        if cls in SIMPLE:
+            continue
+        if cls is dict:
+            parts += part.values()
+        elif cls is not list and cls is not tuple:
+            return False
+        parts += part
+    return True
 
 
 def _untyped_parts(values: list[Any], annotation: Any) -> list[object]:

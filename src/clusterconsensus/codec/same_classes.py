@@ -17,7 +17,7 @@ from clusterconsensus.codec.records import column_of, field_names, is_model
 WORTHWHILE_BYTES = 256
 """For a value with a shorter encoding, ``round_trip`` is as fast."""
 
-_Columns = list[tuple[list[Any], list[Any]]]
+type _Columns = list[tuple[list[Any], list[Any]]]
 """Pairs of equally long lists: parts that were sent, and the parts that arrived in their places."""
 
 
@@ -70,7 +70,7 @@ def _are_equal(kind: Any, ones: list[Any], others: list[Any]) -> bool:
     members = chain.from_iterable(chain(ones, others)) if issubclass(kind, SETS) else ()
     try:
         return SIMPLE.issuperset(map(type, members)) and ones == others
-    except (ArithmeticError, TypeError, ValueError):  # such as a signalling NaN
+    except ArithmeticError, TypeError, ValueError:  # such as a signalling NaN
         return False
 
 

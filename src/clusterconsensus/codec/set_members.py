@@ -5,9 +5,6 @@ that both versions of a class have.
 """
 
 from collections.abc import Iterator, Mapping
-from typing import TypeVar
-
-StepT = TypeVar("StepT", str, bytes)
 
 Content = dict[str, str]
 """Each scalar in a member, by its place. Both are text."""
@@ -26,7 +23,7 @@ def _scalars(plain: object, place: str) -> Iterator[tuple[str, str]]:
         yield place, repr(plain)
 
 
-def pair_members(
+def pair_members[StepT: (str, bytes)](
     written: Mapping[StepT, Content], own: Mapping[StepT, Content]
 ) -> dict[StepT, StepT]:
     """Return, for the steps of the ``own`` members of a set, the steps that a writer gave them.

@@ -33,7 +33,7 @@ A path does not depend on the order or number of fields, so it serves any versio
 Unset = list[tuple[tuple[str, ...], list[Path]]]
 """Names of unset fields, each group with the paths of its models. JSON can hold it."""
 
-_Wanted = tuple[Path, tuple[str, ...]]
+type _Wanted = tuple[Path, tuple[str, ...]]
 
 _WITHOUT_PARTS = (Shape.SCALAR, Shape.UNKNOWN)
 _MOST_FIELDS = 64
@@ -72,7 +72,9 @@ def unset_within(value: object, room: int) -> Unset:
 
 def _compressed(unset: Unset) -> Unset:
     """Return one group without names, whose only step is the compressed list."""
-    relative = [(names, list(map(_relative, [(), *paths], paths))) for names, paths in unset]
+    relative = [
+        (names, list(map(_relative, [(), *paths], paths, strict=False))) for names, paths in unset
+    ]
     text = b64encode(zlib.compress(msgspec.msgpack.encode(relative))).decode()
     return [((), [(text,)])]
 
@@ -219,7 +221,7 @@ def _key_step(key: object, index: int) -> str | int:
 def _member_step(member: object) -> str:
     try:
         plain = _plain(member)
-    except (TypeError, ValueError):  # only pydantic's JSON has a form for some part
+    except TypeError, ValueError:  # only pydantic's JSON has a form for some part
         plain = _plain_json(member)
     return msgspec.json.encode(content_of(plain)).decode()
 

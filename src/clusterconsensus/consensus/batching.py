@@ -15,6 +15,9 @@ import math
 FULL_GROUPS = 16
 FULL_BYTES = 4096
 """A batch with this many groups or bytes does not wait."""
+FULL_REQUESTS = 24
+"""Nor does one with this many requests. Their own work outweighs that of the batch, and their
+callers take longer than ``GATHER_SECONDS`` to return."""
 
 COMMIT_WAIT_SECONDS = 0.01
 """The longest wait for the commit of the previous batch, from the start of that batch."""
@@ -51,9 +54,9 @@ class Batching:
         """The last sequence and the groups of the newest batch; 0 once it is committed."""
         self._pause_left = self._pause = 0
 
-    def defers(self, groups: int, size: int) -> bool:
+    def defers(self, groups: int, size: int, requests: int = 0) -> bool:
         """Return whether a batch of ``groups`` and ``size`` bytes waits. Ask before ``until``."""
-        if not 0 < groups < self._expected or size >= FULL_BYTES:
+        if not 0 < groups < self._expected or size >= FULL_BYTES or requests >= FULL_REQUESTS:
             return False
         self._waiting = self._waiting or groups
         return True

@@ -2,9 +2,9 @@
 
 ``plan`` is a pure function of the change and the cluster's state. ``membership`` calls it in every
 turn, and so stores only the request. Changes describe a desired state, so a request that is already
-satisfied succeeds immediately (M6).
+satisfied succeeds immediately.
 
-No step adds or removes more than one vote (M2). A replacement removes the old member and adds its
+No step adds or removes more than one vote. A replacement removes the old member and adds its
 successor in one entry, but as a learner.
 """
 
@@ -43,7 +43,7 @@ class MembershipChange(msgspec.Struct, frozen=True, gc=False):
         member: The affected member. The address matters only for adding, replacing and moving. For
             a transfer, an empty id lets the master choose.
         priority: The election priority, for a new member or for ``PRIORITY``.
-        force: Proceed even if too few live voters remain (M9), or if the replaced member is alive.
+        force: Proceed even if too few live voters remain, or if the replaced member is alive.
     """
 
     action: Action
@@ -81,7 +81,7 @@ class PlanInput(msgspec.Struct, frozen=True, gc=False):
         alive: The master and the connected members that responded within an election timeout.
         disk_id: The disk id of the process at the member's address; empty while unknown.
         silent: Whether the identity request has timed out.
-        recovering: The members that cannot vote until they have recovered lost entries (W4).
+        recovering: The members that cannot vote until they have recovered lost entries.
     """
 
     own: Incarnation
@@ -111,7 +111,7 @@ class Wait(msgspec.Struct, frozen=True):
 
 
 class Ask(msgspec.Struct, frozen=True):
-    """The identity of the process at the member's address must be requested first (I2)."""
+    """The identity of the process at the member's address must be requested first."""
 
 
 class Adopt(msgspec.Struct, frozen=True):
@@ -121,13 +121,13 @@ class Adopt(msgspec.Struct, frozen=True):
 
 
 class HandOver(msgspec.Struct, frozen=True):
-    """A master neither removes nor demotes itself: the next master does it (M7)."""
+    """A master must stay a voter, so the next master removes or demotes it (M7)."""
 
 
-Plan = Settled | Refuse | Wait | Ask | Adopt | HandOver
+NextStep = Settled | Refuse | Wait | Ask | Adopt | HandOver
 
 
-def plan(change: MembershipChange, facts: PlanInput) -> Plan:
+def plan(change: MembershipChange, facts: PlanInput) -> NextStep:
     """Return the next step of any change other than ``TRANSFER`` and ``RESET_CLOCK``."""
     seat = facts.configuration.seat_of_id(change.member.id)
     if change.action in WITH_ADDRESS:
@@ -153,7 +153,7 @@ def plan(change: MembershipChange, facts: PlanInput) -> Plan:
 
 
 def _unusable_address(change: MembershipChange, facts: PlanInput) -> Refuse | None:
-    """Reject an address that is invalid or belongs to another member (I5)."""
+    """Reject an address that is invalid or belongs to another member."""
     member = change.member
     objection = objection_to_address(member.address)
     if objection:
@@ -168,7 +168,7 @@ def _unknown(change: MembershipChange) -> Refuse:
     return Refuse(f"no member {change.member.id!r} is known in this cluster")
 
 
-def _add(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
+def _add(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> NextStep:
     learner = change.action is Action.ADD_LEARNER
     if seat is None:
         return _come_in(change, facts, promoting=not learner)
@@ -207,8 +207,8 @@ def _was_removed(change: MembershipChange, facts: PlanInput) -> Refuse | None:
     )
 
 
-def _come_in(change: MembershipChange, facts: PlanInput, *, promoting: bool) -> Plan:
-    """Plan the addition of a new member, which always starts as a learner (M4)."""
+def _come_in(change: MembershipChange, facts: PlanInput, *, promoting: bool) -> NextStep:
+    """Plan the addition of a new member, which always starts as a learner."""
     if not facts.disk_id:
         return Ask()
     member = change.member
@@ -231,7 +231,7 @@ def _bad_priority(change: MembershipChange) -> Refuse | None:
     )
 
 
-def _promote(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
+def _promote(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> NextStep:
     if seat is None:
         return _unknown(change)
     if seat.is_voter:
@@ -241,7 +241,7 @@ def _promote(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> P
     return Adopt(facts.configuration.with_seat(replace(seat, promoting=True), facts.seq))
 
 
-def _demote(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
+def _demote(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> NextStep:
     if seat is None:
         return _unknown(change)
     if not seat.is_voter and not seat.promoting:
@@ -250,7 +250,7 @@ def _demote(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Pl
     return _leave(change, facts, seat, facts.configuration.with_seat(learner, facts.seq))
 
 
-def _remove(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
+def _remove(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> NextStep:
     if seat is None:
         removed = facts.configuration.removed
         gone = any(member_id_of(name) == change.member.id for name in removed)
@@ -259,7 +259,7 @@ def _remove(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Pl
     return _leave(change, facts, seat, successor)
 
 
-def _replace(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
+def _replace(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> NextStep:
     if seat is None:
         return _unknown(change)
     if not facts.disk_id:
@@ -290,7 +290,7 @@ def _replace(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> P
 
 def _leave(
     change: MembershipChange, facts: PlanInput, seat: Seat, successor: Configuration
-) -> Plan:
+) -> NextStep:
     """Plan a removal or demotion, provided that the remaining cluster can make progress."""
     if seat.is_voter:
         refusal = _cannot_live(successor, seat, facts, force=change.force)
@@ -330,7 +330,7 @@ def has_no_electable_voter(configuration: Configuration) -> bool:
     return not any(seat.is_voter and seat.priority > 0 for seat in configuration.seats)
 
 
-def _move(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
+def _move(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> NextStep:
     if seat is None:
         return _unknown(change)
     address = change.member.address
@@ -372,7 +372,7 @@ def moved(
     return Configuration(seats, seq, None, configuration.removed)
 
 
-def _prefer(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> Plan:
+def _prefer(change: MembershipChange, facts: PlanInput, seat: Seat | None) -> NextStep:
     if seat is None:
         return _unknown(change)
     refusal = _bad_priority(change)

@@ -5,11 +5,8 @@ member: all of the protocol's safety rests on this, and on nothing cleverer.
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import TypeVar
 
 from clusterconsensus.consensus.types import Incarnation
-
-ValueT = TypeVar("ValueT", int, float)
 
 
 def majority_size(voters: int) -> int:
@@ -24,7 +21,7 @@ def is_majority(voters: Sequence[Incarnation], granted: Collection[Incarnation])
     return len([voter for voter in voters if voter in granted]) >= majority_size(len(voters))
 
 
-def majority_value(
+def majority_value[ValueT: (int, float)](
     voters: Sequence[Incarnation], values: Mapping[Incarnation, ValueT], missing: ValueT
 ) -> ValueT:
     """Return the highest value that a majority of the voters has reached.

@@ -6,7 +6,6 @@ import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from hashlib import blake2b
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -21,8 +20,6 @@ from clusterconsensus.store.member.restart_gate import may_have_ttl, ranges_read
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.errors import QuotaExceededError
 from clusterconsensus.store.model.operations import Change, Range, RangeResult, Result, Transaction
-
-ResultT = TypeVar("ResultT")
 
 LEADERLESS_ELECTIONS = 1.5
 """How many election timeouts a request waits for a leader. Clients have other members to try."""
@@ -132,7 +129,7 @@ class Backend:
             paced=bool(query.range_end or query.revision),
         )
 
-    async def look(
+    async def look[ResultT](
         self,
         read: Callable[[StoreState], ResultT],
         *,
@@ -176,7 +173,7 @@ class Backend:
             self.store.participant.read(lambda _: None, timeout=self._timeout_seconds), NO_LEADER
         )
 
-    async def in_time(self, call: Callable[[], Awaitable[ResultT]]) -> ResultT:
+    async def in_time[ResultT](self, call: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Make a call that changes the cluster, once there is a leader.
 
         Clients take "no leader" to mean that nothing happened, so that error is only raised before
@@ -186,7 +183,7 @@ class Backend:
             await self._while_led(self.store.participant.wait_for_master(), NO_LEADER)
         return await self._while_led(call(), LEADER_FAILED)
 
-    async def _while_led(self, call: Awaitable[ResultT], failure: str) -> ResultT:
+    async def _while_led[ResultT](self, call: Awaitable[ResultT], failure: str) -> ResultT:
         """Await a call, or fail with the text ``failure`` after too long without a leader."""
         deadline = asyncio.timeout(None)
         expire = partial(deadline.reschedule, 0)

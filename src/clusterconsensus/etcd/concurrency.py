@@ -39,7 +39,7 @@ RETRY_SECONDS = 0.5
 
 MAX_GRANTS = 256
 
-_Grants = dict[int, bytes]
+type _Grants = dict[int, bytes]
 """The keys of recent successful calls, by token. Repeating such a call needs no write."""
 
 
@@ -243,7 +243,7 @@ class Elections:
                         )
                     await self._backend.slicer.pace()
 
-    async def _term(self, name: bytes) -> AsyncGenerator[tuple[int, KeyValue], None]:
+    async def _term(self, name: bytes) -> AsyncGenerator[tuple[int, KeyValue]]:
         """Yield every value of the current or next leader. End early if some were compacted."""
         oldest = _oldest_key(name)
         found = await self._backend.ask(oldest)

@@ -57,7 +57,7 @@ class Dispatcher:
         self.encoding = Budget(ENCODING_BYTES, "encoded responses")
         self.backlog = Budget(BACKLOG_BYTES, "the buffered requests and unread responses")
         self.results = Budget(RESULT_BYTES, "the unread results of writes")
-        self.running: dict[asyncio.Task[None], Call] = {}
+        self.running: dict[asyncio.Task[None], EtcdCall] = {}
         self.is_stopping = False
 
     async def stop(self) -> None:
@@ -95,7 +95,7 @@ class Peer:
                 ) from None
 
 
-class Call(ABC):
+class EtcdCall(ABC):
     """One call, whose handler runs in a task of its own.
 
     When the client cancels or disconnects, its deadline passes or the port closes, the task is

@@ -15,7 +15,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from clusterconsensus.errors import DeniedError
 from clusterconsensus.etcd import json_codec
 from clusterconsensus.etcd.budget import PACED_BYTES
-from clusterconsensus.etcd.dispatch import Call, Peer
+from clusterconsensus.etcd.dispatch import EtcdCall, Peer
 from clusterconsensus.etcd.errors import HTTP_STATUS, Code, EtcdError, translated
 from clusterconsensus.etcd.methods import Method
 from clusterconsensus.etcd.responses import BUFFER_BYTES, SLICE_BYTES, Sliced, json_chunks
@@ -73,7 +73,7 @@ class Gateway:
                     )
 
 
-class _JsonCall(Call):
+class _JsonCall(EtcdCall):
     """A call in one HTTP request."""
 
     def __init__(self, peer: Peer, method: Method, receive: Receive, send: Send) -> None:

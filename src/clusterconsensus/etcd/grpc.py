@@ -9,7 +9,7 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError, Message
 
 from clusterconsensus.etcd.budget import PACED_BYTES
-from clusterconsensus.etcd.dispatch import Call, Peer
+from clusterconsensus.etcd.dispatch import EtcdCall, Peer
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.http2 import Connection, Request, Stream, block
 from clusterconsensus.etcd.methods import Method
@@ -61,7 +61,7 @@ def _trailers(error: EtcdError) -> bytes:
     return block(("grpc-status", str(int(error.code))), ("grpc-message", text))
 
 
-class _GrpcCall(Call, Request):
+class _GrpcCall(EtcdCall, Request):
     """A call on one stream. The client may send more only while the handler waits for a request."""
 
     def __init__(self, peer: Peer, method: Method, connection: Connection, stream: Stream) -> None:

@@ -8,7 +8,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route, Router
 
 from clusterconsensus.admin import probes
-from clusterconsensus.admin.listener import metrics_response, probe_response
+from clusterconsensus.admin.listener import load_metrics, metrics_response, probe_response
 from clusterconsensus.calls import Permission
 from clusterconsensus.etcd.backend import Backend
 from clusterconsensus.etcd.errors import Code, EtcdError
@@ -20,6 +20,7 @@ class Monitoring:
     """``/version``, ``/health``, ``/livez``, ``/readyz`` and ``/metrics``."""
 
     def __init__(self, backend: Backend) -> None:
+        load_metrics()  # the first request may come after a deploy has replaced the files
         self._backend = backend
         self._participant = backend.store.participant
         self.readiness = probes.Readiness([self._participant])

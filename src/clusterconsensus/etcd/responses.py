@@ -5,7 +5,7 @@ unencoded until there is memory for it, and never blocks the event loop for long
 """
 
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -13,8 +13,6 @@ from clusterconsensus.etcd import json_codec
 from clusterconsensus.etcd.budget import TimeSlicer
 from clusterconsensus.etcd.errors import Code, EtcdError
 from clusterconsensus.etcd.schema import messages
-
-ItemT = TypeVar("ItemT")
 
 SMALL_BYTES = 32 * 1024
 """A response up to this size is encoded at once."""
@@ -65,7 +63,7 @@ def buffer_bytes(sizes: Iterable[int]) -> int:
     return total
 
 
-def split(
+def split[ItemT](
     items: Sequence[ItemT], size_of: Callable[[ItemT], int], limit: int
 ) -> Iterator[Sequence[ItemT]]:
     """Yield runs of items of at most ``limit`` bytes. A larger item is a run of its own."""
@@ -79,7 +77,7 @@ def split(
         yield items[start:]
 
 
-def with_list(
+def with_list[ItemT](
     head: Message,
     field: str,
     items: Sequence[ItemT],
@@ -139,7 +137,7 @@ def grpc_prefix(size: int) -> bytes:
     return b"\0" + size.to_bytes(4, "big")
 
 
-async def grpc_chunks(response: Sliced, slicer: TimeSlicer) -> AsyncGenerator[bytes, None]:
+async def grpc_chunks(response: Sliced, slicer: TimeSlicer) -> AsyncGenerator[bytes]:
     """Yield the gRPC message of a response in chunks.
 
     The message and each nested response begin with their length, so a first pass measures them.

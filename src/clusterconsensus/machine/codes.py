@@ -255,7 +255,8 @@ def _problems(old: CodeTable, declared: Declared) -> Iterator[str]:
         # A name that was its own code has been handed to another on purpose, as in ``tag="Order"``.
         has_moved = name in own and code != encode_default(name)
         for reader in () if name in readers else readers:
-            has_taken_its_place = own.get(reader) == code != old.codes.get(reader, code)
-            if has_moved or has_taken_its_place:
+            has_this_code = own.get(reader) == code
+            had_another_code = old.codes.get(reader, code) != code
+            if has_moved or (has_this_code and had_another_code):
                 owner = declared.table.name
                 yield _PROBLEMS[old.family].format(owner=owner, old=name, new=reader)

@@ -14,21 +14,20 @@ to be discarded. A plain ``Participant`` has no tracing overhead. Needs
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Concatenate, Literal, TypeVar, overload
+from typing import Any, Concatenate, Literal, overload
 
 from opentelemetry import trace
 from opentelemetry.trace import SpanKind
 
 from clusterconsensus.errors import ConsensusError, Outcome, OutcomeUnknownError
 from clusterconsensus.machine.methods.queries import with_arguments
-from clusterconsensus.participant.participant import P, Participant, StateT, Ts
-
-AnswerT = TypeVar("AnswerT")
+from clusterconsensus.participant.participant import Participant
+from clusterconsensus.state import State
 
 PREFIX = "clusterconsensus."
 
 
-class TracedParticipant(Participant[StateT]):
+class TracedParticipant[StateT: State](Participant[StateT]):
     """A participant whose ``submit``, ``submit_all``, ``retry`` and ``read`` are traced."""
 
     async def submit(self, change: Any, *, timeout: float | None = None) -> Any:
@@ -55,7 +54,7 @@ class TracedParticipant(Participant[StateT]):
             return await super().retry(error, timeout=timeout)
 
     @overload
-    async def read(
+    async def read[AnswerT](
         self,
         query: Callable[[StateT], AnswerT],
         *,
@@ -64,7 +63,7 @@ class TracedParticipant(Participant[StateT]):
         timeout: float | None = None,
     ) -> AnswerT: ...
     @overload
-    async def read(
+    async def read[*Ts, AnswerT](
         self,
         query: Callable[[StateT, *Ts], AnswerT],
         *arguments: *Ts,
@@ -73,13 +72,13 @@ class TracedParticipant(Participant[StateT]):
         timeout: float | None = None,
     ) -> AnswerT: ...
     @overload
-    async def read(
+    async def read[**P, AnswerT](
         self,
         query: Callable[Concatenate[StateT, P], AnswerT],
         *arguments: P.args,
         **named: P.kwargs,
     ) -> AnswerT: ...
-    async def read(  # type: ignore[misc]
+    async def read[AnswerT](  # type: ignore[misc]
         self,
         query: Callable[..., AnswerT],
         *arguments: Any,

@@ -3,7 +3,7 @@
 import asyncio
 import reprlib
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from clusterconsensus import machine
 from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, check_nesting
@@ -15,8 +15,6 @@ from clusterconsensus.machine.methods.unset_fields import UNSET_KEY, without_uns
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.state import Codec, State, hooks_of, is_built_in
 from clusterconsensus.util.clean_context import warn_of_decimal_settings
-
-EncodedT = TypeVar("EncodedT")
 
 _repr = reprlib.Repr()
 """Produces a bounded ``repr`` of a change for error messages."""
@@ -37,7 +35,7 @@ class LevelTooLowError(Exception):
         self.refusal = refusal
 
 
-async def encode_when_known(
+async def encode_when_known[EncodedT](
     serving: Callable[[], Driver], encode: Callable[[], EncodedT], timeout: float | None
 ) -> tuple[EncodedT, float]:
     """Encode again once the feature level is known. Also return the rest of the timeout.
@@ -122,7 +120,7 @@ class ChangeEncoder:
         try:
             decoded = self._codec.decode_change(data)
         except Exception as error:
-            # An undecodable change in the log would stop every member permanently (R8).
+            # An undecodable change in the log would stop every member permanently.
             raise InvalidChangeError(
                 f"{what} can be encoded but not decoded again: {reason_of(error)}: "
                 f"{_shortened(change)}"

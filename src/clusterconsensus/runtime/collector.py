@@ -70,7 +70,7 @@ class Collector:
         """The number of allocated blocks above which a full collection is due."""
         self._has_loaded_state = False
         """Whether a state has been loaded since the last check for a full collection."""
-        self._full_collection: Generator[None, None, None] | None = None
+        self._full_collection: Generator[None] | None = None
         """The full collection in progress."""
         self._timer: asyncio.TimerHandle | None = None
 
@@ -156,7 +156,7 @@ class Collector:
             _trim_heap()
             self._trim_at = now + (time.thread_time() - started) / MAX_TRIM_SHARE
 
-    def _advance(self, steps: Generator[None, None, None]) -> None:
+    def _advance(self, steps: Generator[None]) -> None:
         """Take one step, or all of them if the memory grows too fast to wait."""
         growth = self._memory_bytes - self._lowest_bytes
         is_urgent = growth > _tolerated_change(self._lowest_bytes) / 2
@@ -165,7 +165,7 @@ class Collector:
                 return
         self._full_collection = None
 
-    def _collect(self) -> Generator[None, None, None]:
+    def _collect(self) -> Generator[None]:
         """Run a full collection in steps, and record the baselines for the next one."""
         blocks_before = sys.getallocatedblocks()
         yield from collect_in_steps()

@@ -4,8 +4,8 @@ Sessions cache each result until its submitter acknowledges it. A log from below
 hold thousands of small requests with a large result each, and would then exhaust the memory at
 every start. Above a limit, such a result is replaced with an error that records its length and CRC.
 
-That is enough to compute the same rolling checksum (R9) as a member that kept the result, also when
-the request is repeated. So members need not agree on which results they drop.
+That is enough to compute the same rolling checksum as a member that kept the result, also when the
+request is repeated. So members need not agree on which results they drop.
 """
 
 import math
@@ -73,7 +73,7 @@ def checksum_parts(outcome: bytes, level: int) -> Iterator[tuple[bytes, int]]:
     kind = outcome[:1]
     if kind == outcomes.BATCH:
         yield kind, 0
-        for part in outcomes.parts_of(outcome):
+        for part in outcomes.split_batch(outcome):
             yield from checksum_parts(part, level)
         return
     compared = outcomes.comparable(outcome, level)  # an error counts without its text

@@ -77,11 +77,13 @@ class ExitDeadline:
         if self._cancelled.wait(self._seconds):
             return
         cause, status, level = self.cause, self.status, logging.ERROR
+        outcome = "no acknowledged change is lost"
         if any(is_encoding() for is_encoding in _snapshots.copy()):
             cause, status, level = "the closing snapshot is slow", 0, logging.WARNING
+            outcome += ", and the next start recovers from the log as after a crash"
         text = (
-            f"shutdown timed out after {self._seconds:g} s; {cause}. Exiting "
-            "now; no acknowledged change is lost"
+            f"shutdown timed out after {self._seconds:g} s; {cause}. Exiting now, without a clean "
+            f"close; {outcome}"
         )
         # The log may be on the stuck disk, so write it from a thread that the exit can abandon.
         try:

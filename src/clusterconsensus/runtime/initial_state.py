@@ -49,7 +49,7 @@ logger = logging.getLogger("clusterconsensus.runtime")
 MAX_ENTRY_BYTES = 256 * 1024
 """The largest state in the first entry, which members keep in memory and install in the loop."""
 
-AbortCheck = Callable[[], None]
+type AbortCheck = Callable[[], None]
 """Is called in the worker before each chunk, and raises to abort the work."""
 
 

@@ -9,6 +9,7 @@ and preallocates the next segment in steps so that no write waits for the entire
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 
@@ -16,7 +17,7 @@ from clusterconsensus.consensus.effects import Persist
 from clusterconsensus.errors import DiskFullError
 from clusterconsensus.runtime.histograms import Histogram
 from clusterconsensus.runtime.host import Host
-from clusterconsensus.runtime.worker import IDLE_SECONDS, ResultT
+from clusterconsensus.runtime.worker import IDLE_SECONDS
 from clusterconsensus.storage import disk_thread
 from clusterconsensus.storage.disk_thread import DiskThread
 from clusterconsensus.storage.files import RealFile
@@ -31,7 +32,7 @@ class JournalWriter:
     """Hands the core's ``Persist`` effects to the journal.
 
     Arguments:
-        host: The running member. Any error other than a resource shortage stops all writes (W2).
+        host: The running member. Any error other than a resource shortage stops all writes.
         on_durable: Called with the last ticket of each batch once it is durable.
     """
 
@@ -67,6 +68,7 @@ class JournalWriter:
         """The highest commit sequence that has been written to the journal."""
         self.sync_seconds = Histogram()
         """How long each write and its sync took, in its thread."""
+        self.last_sync_seconds = math.inf
         self.add = self._queued.append
         """Queues an effect for the next ``flush``."""
 
@@ -103,7 +105,7 @@ class JournalWriter:
         elif self._disk_thread is not None and self._clock() >= self._wrote_at + IDLE_SECONDS:
             self._release_thread()
 
-    def call(
+    def call[ResultT](
         self,
         function: Callable[[], ResultT],
         done: Callable[[ResultT | None, Exception | None], None],
@@ -211,6 +213,7 @@ class JournalWriter:
             self.flush()  # only wakes ``aclose``
         elif seconds is not None and error is None:
             self.sync_seconds.add(seconds)
+            self.last_sync_seconds = seconds
             self._host.note_shortage(None)  # an earlier lack of disk space is over
             self._persisted_commit = max(self._persisted_commit, batch[-1].commit)
             # Prepare the journal's next segment in advance, unless the disk was full just now.
@@ -221,7 +224,7 @@ class JournalWriter:
             self.flush()
         elif isinstance(error, DiskFullError):
             # Retry the same batch after a pause. If the disk stays full for longer than
-            # ``disk_timeout_seconds``, the core makes a master step down (E9).
+            # ``disk_timeout_seconds``, the core makes a master step down.
             self._host.note_shortage(error)
             self._queued[:0] = batch
             self._busy = True  # no write may start during the pause

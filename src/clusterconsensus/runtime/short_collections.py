@@ -44,7 +44,7 @@ def collect_young() -> None:
             track(skipped)
 
 
-def collect_in_steps() -> Generator[None, None, None]:
+def collect_in_steps() -> Generator[None]:
     """Free all cyclic garbage, yielding between steps to keep each pause short.
 
     Long lists that hold no tracked object are untracked meanwhile, so the collection skips them.

@@ -63,7 +63,7 @@ class Tracebacks:
     def _attach_to_request(self, outcome: bytes) -> bytes:
         """Return a request's outcome with a traceback added to each failure, up to a size limit."""
         is_batch = outcome[:1] == outcomes.BATCH
-        parts = outcomes.parts_of(outcome) if is_batch else [outcome]
+        parts = outcomes.split_batch(outcome) if is_batch else [outcome]
         characters = 0
         for index, part in enumerate(parts):
             if part[:1] == outcomes.FAILURE and self.texts.get(part):

@@ -5,13 +5,11 @@ import threading
 import time
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from clusterconsensus.util.chunks import close_chunks
 from clusterconsensus.util.green_threads import check_threads
 from clusterconsensus.util.loggers import current_sink, divert_records
-
-ResultT = TypeVar("ResultT")
 
 IDLE_SECONDS = 10.0
 """A thread that has had nothing to do for this long ends; the next call starts another one."""
@@ -22,7 +20,7 @@ RETRY_SECONDS = 0.1
 class Worker(Protocol):
     """Runs blocking calls one after another, in order, off the event loop."""
 
-    def call(
+    def call[ResultT](
         self,
         function: Callable[[], ResultT],
         done: Callable[[ResultT | None, Exception | None], None],
@@ -60,7 +58,7 @@ class ThreadWorker:
         """Makes queueing a job atomic with respect to the thread's decision to exit."""
         self._thread: threading.Thread | None = None
 
-    def call(
+    def call[ResultT](
         self,
         function: Callable[[], ResultT],
         done: Callable[[ResultT | None, Exception | None], None],
@@ -141,7 +139,7 @@ class ThreadWorker:
         thread.join()
 
 
-def consume_chunks(
+def consume_chunks[ResultT](
     worker: Worker,
     content: object,
     function: Callable[[], ResultT],
@@ -166,7 +164,7 @@ def consume_chunks(
     worker.call(consume, finish)
 
 
-async def call(worker: Worker, function: Callable[[], ResultT]) -> ResultT:
+async def call[ResultT](worker: Worker, function: Callable[[], ResultT]) -> ResultT:
     """Await a blocking call on a worker.
 
     **Cancellation** stops the waiting, not the call.

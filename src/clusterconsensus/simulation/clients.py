@@ -34,7 +34,7 @@ from clusterconsensus.simulation.machine import GoneError, Machine
 from clusterconsensus.simulation.workloads import Workload
 
 Mode = Literal["linearizable", "lease", "local"]
-Asking = Callable[[Participant[Any]], Awaitable[Any]]
+type Asking = Callable[[Participant[Any]], Awaitable[Any]]
 
 CLOCK_NOISE_SECONDS = 1e-6
 """Tolerance for rounding errors in differences of times."""
@@ -241,7 +241,7 @@ class Clients:
 
         try:
             await machine.ask(read)
-        except (GoneError, ConsensusError):
+        except GoneError, ConsensusError:
             operation.outcome = "not applied"
             return operation
         operation.outcome = "ok"
@@ -326,7 +326,7 @@ class Clients:
             checker.on_answer(operation.number, None)
         except OutcomeUnknownError:
             self._end(operation, "unknown")
-        except (ReadFailedError, InvalidChangeError):
+        except ReadFailedError, InvalidChangeError:
             self._end(operation, "not applied")
         except ConsensusError as error:
             if error.outcome is Outcome.NOT_APPLIED:

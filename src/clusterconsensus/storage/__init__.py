@@ -1,8 +1,1 @@
 """A member's durable storage: the identity, journal and snapshots in its data directory."""
-
-from typing import TYPE_CHECKING
-
-from clusterconsensus.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -6,7 +6,6 @@ bytes of each write with the resulting tail.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -27,9 +26,7 @@ from clusterconsensus.storage.records import (
     start_bytes,
     trailer_bytes,
 )
-
-if TYPE_CHECKING:
-    from clusterconsensus.consensus.effects import Persist
+lazy from clusterconsensus.consensus.effects import Persist
 
 CLOSING_BYTES = 1024
 """Space reserved at the end of each segment, so that a clean close never needs a new segment."""
@@ -204,7 +201,7 @@ def encode(tail: JournalTail, groups: Sequence[PlannedWrite], disk_id: str) -> l
     """Encode the planned writes, in order.
 
     Raises:
-        BrokenInvariantError: the batches are not a valid continuation of the log (I-5, I-7, I-9).
+        BrokenInvariantError: the batches are not a valid continuation of the log.
     """
     writes: list[Write] = []
     for group in groups:
@@ -253,7 +250,7 @@ def encode_write(tail: JournalTail, batches: Sequence[Persist], disk_id: str) ->
         # Everything up to the base is committed.
         commit = max(commit, log.base.seq)
         # The commit index can be ahead of the local log. Clamp it, so that a stored hint beyond the
-        # end of the log always indicates corruption (C-7).
+        # end of the log always indicates corruption.
         commit = max(commit, min(batch.commit, last_seq))
         encoder.trailer(last_seq, commit, promised)
     return _finish(tail, encoder, promised, log, commit, recovering, changes)
@@ -268,7 +265,7 @@ def encode_closing(tail: JournalTail, commit: int, disk_id: str) -> Write:
 
 
 def encode_anchor(number: int, promised: Ballot, base: Position, disk_id: str) -> bytes:
-    """Encode the first batch of a new journal that replaces a corrupt one (W4)."""
+    """Encode the first batch of a new journal that replaces a corrupt one."""
     encoder = Encoder(file_seed(disk_id, number), HEADER_BYTES, 0, 0, base.seq)
     encoder.start(promised, base, ANCHOR)
     encoder.base(base)

@@ -26,8 +26,8 @@ ignored, and a batch without its predecessors fails the chain check.
 
 A *group* is the batches of one write and sync. Everything before a group was synced before the
 group was written. A valid record therefore proves that all bytes before its ``group`` offset, and
-all earlier segments, were once durable. This distinguishes corruption from a torn write (W3), even
-for batches without entries. The trailer's ``synced_seq`` expresses the same as a sequence, for
+all earlier segments, were once durable. This distinguishes corruption from a torn write, even for
+batches without entries. The trailer's ``synced_seq`` expresses the same as a sequence, for
 diagnostics.
 
 Each segment opens with a START record that summarizes the earlier segments: the promise, the last
@@ -39,7 +39,6 @@ cannot make the member forget it.
 import struct
 from enum import IntEnum
 from functools import lru_cache
-from typing import TypeAlias
 
 import msgspec
 
@@ -77,7 +76,7 @@ _HEADER = struct.Struct("<8sIQQH")
 assert _RECORD.size == RECORD_BYTES
 assert _BODY.size == RECORD_BYTES - 8
 
-Data: TypeAlias = bytes | memoryview
+type Data = bytes | memoryview
 
 
 class RecordKind(IntEnum):
@@ -93,9 +92,9 @@ class RecordKind(IntEnum):
     TRAILER = 5
     """Ends a batch. ``seq`` is the log's last sequence after it; the ballot is the promise."""
     BASE = 6
-    """Resets the log to start after ``seq``, whose entry had this record's ballot (S4)."""
+    """Resets the log to start after ``seq``, whose entry had this record's ballot."""
     RECOVERY = 7
-    """Marks the start or end of recovery from corruption (W4)."""
+    """Marks the start or end of recovery from corruption."""
 
 
 _KINDS = frozenset(int(kind) for kind in RecordKind)

@@ -6,18 +6,15 @@ A table therefore starts as a ``dict``, which is fastest, and is divided once it
 
 from collections.abc import Iterator, Mapping, MutableMapping
 from itertools import chain
-from typing import TypeAlias, TypeVar
 
 from clusterconsensus.util.tracking import acyclic
-
-V = TypeVar("V")
 
 MAX_UNSHARDED = 8192
 SHARDS = 509
 """A prime, so that ids with equal low bits spread evenly too."""
 
 
-class Sharded(MutableMapping[int, V]):
+class Sharded[V](MutableMapping[int, V]):
     """A table of many small dicts, in arbitrary order. No value may refer to the table."""
 
     def __init__(self, entries: Mapping[int, V]) -> None:
@@ -59,10 +56,10 @@ class Sharded(MutableMapping[int, V]):
         return duplicate
 
 
-Table: TypeAlias = dict[int, V] | Sharded[V]
+type Table[V] = dict[int, V] | Sharded[V]
 
 
-def with_entry(table: Table[V], id: int, value: V) -> Table[V]:
+def with_entry[V](table: Table[V], id: int, value: V) -> Table[V]:
     """Set an entry, and return the table to use from now on."""
     table[id] = value
     return Sharded(table) if type(table) is dict and len(table) > MAX_UNSHARDED else table

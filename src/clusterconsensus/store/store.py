@@ -13,6 +13,7 @@ from clusterconsensus.runtime.environment import Environment
 from clusterconsensus.runtime.status import EventHandler
 from clusterconsensus.settings import Settings
 from clusterconsensus.store.base_store import BaseStore
+from clusterconsensus.store.config.from_env import create
 from clusterconsensus.store.lazy import LazyStore
 from clusterconsensus.store.local import LocalStore
 from clusterconsensus.store.local import StoreOnParticipant as StoreOnParticipant
@@ -20,9 +21,9 @@ from clusterconsensus.store.member.housekeeping import HistoryRetention
 from clusterconsensus.transport.base import Transport
 from clusterconsensus.transport.tls import Tls
 
-if TYPE_CHECKING:
-    from clusterconsensus.store.client import StoreClient
-    from clusterconsensus.store.shared import SharedStore
+# These need an extra.
+lazy from clusterconsensus.store.client import StoreClient
+lazy from clusterconsensus.store.shared import SharedStore
 
 _SHARED_ONLY = frozenset(("admin", "others", "probes", "listen", "plain_text"))
 
@@ -118,8 +119,6 @@ class Store(LocalStore):
                 raise SettingsError(f"{min(given)} needs a shared store")
             if not shared or cls is not Store:
                 return super().__new__(cls)
-            from clusterconsensus.store.shared import SharedStore  # needs an extra
-
             return SharedStore(*arguments, shared=shared, **options)
 
     @overload
@@ -157,8 +156,6 @@ class Store(LocalStore):
         Raises:
             SettingsError: a variable is invalid, mistyped, missing or cannot apply.
         """
-        from clusterconsensus.store.config.from_env import create
-
         # The type is loose because calling the class returns a ``SharedStore`` if it is shared.
         make_member: Callable[..., Any] = cls
         make: Callable[[], BaseStore] = functools.partial(create, make_member, _client, shared)
@@ -173,8 +170,6 @@ class Store(LocalStore):
 
 
 def _client(**arguments: Any) -> StoreClient:
-    from clusterconsensus.store.client import StoreClient  # needs an extra
-
     return StoreClient(**arguments)
 
 

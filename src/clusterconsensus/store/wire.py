@@ -8,7 +8,7 @@ large values; see ``transport.attachments``.
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -23,7 +23,6 @@ from clusterconsensus.store.model.operations import (
     TransactionResult,
 )
 
-ItemT = TypeVar("ItemT")
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 SLICE_BYTES = 256 * 1024
@@ -149,7 +148,7 @@ def event_bytes(event: Event) -> int:
     return entry_bytes(event.kv) + (0 if event.previous is None else entry_bytes(event.previous))
 
 
-def slices(
+def slices[ItemT](
     items: tuple[ItemT, ...], size_of: Callable[[ItemT], int]
 ) -> Iterator[tuple[ItemT, ...]]:
     """Split items into runs of about ``SLICE_BYTES``, so that no frame blocks the event loop."""

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Self
 
+from clusterconsensus.store.base_store import BaseStore as AsyncStore
 from clusterconsensus.store.model.keys import Text
 from clusterconsensus.store.model.operations import (
     Event,
@@ -13,11 +14,11 @@ from clusterconsensus.sync.generated.store import BaseStoreMethods
 from clusterconsensus.sync.job_loops import defer_close
 from clusterconsensus.sync.loop_thread import LoopThread
 from clusterconsensus.sync.stream import Stream, opened
-from clusterconsensus.sync.wrapper import AnyBridge, StoreT, ValueT
+from clusterconsensus.sync.wrapper import AnyBridge
 from clusterconsensus.util.affinity import is_in_event_loop
 
 
-class BaseStore(BaseStoreMethods[StoreT]):
+class BaseStore[StoreT: AsyncStore](BaseStoreMethods[StoreT]):
     """The methods of every blocking store; see ``clusterconsensus.store.BaseStore``."""
 
     def __init__(self, bridge: AnyBridge[StoreT]) -> None:
@@ -71,7 +72,7 @@ class BaseStore(BaseStoreMethods[StoreT]):
             bridge.close()
 
 
-def call_blocking(store: BaseStore[Any], call: Callable[[], ValueT]) -> ValueT:
+def call_blocking[ValueT](store: BaseStore[Any], call: Callable[[], ValueT]) -> ValueT:
     """Make a blocking call on a store, for a framework that does so even in its event loop."""
     # In the store's own loop the call must raise, or it would never end.
     if is_in_event_loop() and not store.loop_thread.is_current:
@@ -79,7 +80,7 @@ def call_blocking(store: BaseStore[Any], call: Callable[[], ValueT]) -> ValueT:
     return call()
 
 
-def _call_in_new_thread(call: Callable[[], ValueT]) -> ValueT:
+def _call_in_new_thread[ValueT](call: Callable[[], ValueT]) -> ValueT:
     """Return the result of a call. Unlike a thread pool, this also works in an exit handler."""
     outcome: Future[ValueT] = Future()
 

@@ -2,16 +2,13 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from clusterconsensus.sync.block import Block
 from clusterconsensus.sync.wrapper import AnyBridge
 
-MadeT = TypeVar("MadeT")
-AsyncT_co = TypeVar("AsyncT_co", covariant=True)
 
-
-class Blocking(Protocol[AsyncT_co]):
+class Blocking[AsyncT_co](Protocol):
     """A blocking participant or store."""
 
     @property
@@ -22,7 +19,7 @@ class Blocking(Protocol[AsyncT_co]):
 
 
 @contextmanager
-def beside(
+def beside[AsyncT_co, MadeT](
     participant: Blocking[AsyncT_co],
     make: Callable[[AsyncT_co], AbstractAsyncContextManager[MadeT]],
 ) -> Iterator[MadeT]:

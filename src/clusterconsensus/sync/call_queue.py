@@ -11,7 +11,7 @@ import os
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from clusterconsensus.calls import refusals
 from clusterconsensus.errors import ParticipantClosedError
@@ -19,9 +19,7 @@ from clusterconsensus.sync.log_relay import RELAY
 from clusterconsensus.sync.threads import Latch
 from clusterconsensus.util.affinity import call_soon_if_open
 
-ResultT = TypeVar("ResultT")
-
-_CallTask = asyncio.Task[Exception | None]
+type _CallTask = asyncio.Task[Exception | None]
 """It returns its call's error, because error trackers report each task that raises."""
 
 
@@ -29,7 +27,7 @@ class NotStartedError(ParticipantClosedError):
     """The event loop stopped before it started the call."""
 
 
-class Call(Generic[ResultT]):
+class LoopCall[ResultT]:
     """A coroutine function that runs as a task in the event loop while a thread waits for it.
 
     Arguments:
@@ -148,7 +146,7 @@ class CallQueue:
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._posted: deque[Call[Any]] = deque()
+        self._posted: deque[LoopCall[Any]] = deque()
         self._woken_by: int | None = None
         """The thread that has scheduled a drain, until the drain starts."""
         self._stopping = False
@@ -163,13 +161,15 @@ class CallQueue:
         """Whether the loop has been asked to stop, or has ended."""
         return self._stopping or self._refusal is not None
 
-    def call(self, function: Callable[..., Awaitable[ResultT]], *arguments: Any) -> ResultT:
+    def call[ResultT](
+        self, function: Callable[..., Awaitable[ResultT]], *arguments: Any
+    ) -> ResultT:
         """Run a coroutine function in the event loop and return its result."""
-        call = Call(lambda: function(*arguments))
+        call = LoopCall(lambda: function(*arguments))
         self.post(call)
         return call.wait()
 
-    def post(self, call: Call[Any]) -> None:
+    def post(self, call: LoopCall[Any]) -> None:
         """Schedule a call from any thread. Calls start in the order in which they were posted."""
         # There is no lock, because many threads would contend for it. The order makes it correct: a
         # thread appends before it reads the flags, and the loop sets the flags before it reads the
@@ -207,7 +207,7 @@ class CallQueue:
         if self._loop is not None:
             call_soon_if_open(self._loop, self._drain, self._context)  # or else ``refuse`` follows
 
-    def _take(self) -> Call[Any] | None:
+    def _take(self) -> LoopCall[Any] | None:
         try:
             return self._posted.popleft()
         except IndexError:

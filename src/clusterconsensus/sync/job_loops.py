@@ -18,7 +18,7 @@ from clusterconsensus.store.caller.drain import CANCEL_SECONDS, Drain, LoopGroup
 from clusterconsensus.store.running.job_checks import check_parameters
 from clusterconsensus.store.running.loops import JobLoop, Loops
 from clusterconsensus.sync.bridge import Bridge
-from clusterconsensus.sync.call_queue import Call
+from clusterconsensus.sync.call_queue import LoopCall
 from clusterconsensus.sync.job_thread import JobThread, own_job_thread
 from clusterconsensus.sync.log_relay import RELAY
 from clusterconsensus.util.frames import frame_of
@@ -31,7 +31,7 @@ def _drain_of(bridge: Bridge[Any]) -> Drain:
     return drain
 
 
-def begin_loops(bridge: Bridge[Any], call: Call[None]) -> None:
+def begin_loops(bridge: Bridge[Any], call: LoopCall[None]) -> None:
     """Start a call that runs loops. The program's exit drains them."""
     bridge.begin(call)
     _with_loops.add(bridge)
@@ -85,7 +85,7 @@ def run_loop(
         thread.bind()
         await loops.run(loop, thread)
 
-    call = Call(run, thread.close)
+    call = LoopCall(run, thread.close)
     try:
         begin_loops(bridge, call)
         thread.serve()
@@ -130,11 +130,11 @@ def defer_close(bridge: Bridge[Any], close: Callable[[], None]) -> bool:
 
 def drain_all() -> None:
     """Stop all loops of this process's blocking stores, and wait for their jobs and logs."""
-    waits: list[tuple[Call[None], float]] = []
+    waits: list[tuple[LoopCall[None], float]] = []
     for bridge in list(_with_loops):
         drain = _drain_of(bridge)
         if not bridge.is_inherited and (loops := list(drain.loops)):
-            call = Call(drain.finish)
+            call = LoopCall(drain.finish)
             with contextlib.suppress(ParticipantClosedError):
                 bridge.begin_from_event_loop(call)
                 seconds = max(loop.grace for loop in loops) + CANCEL_SECONDS

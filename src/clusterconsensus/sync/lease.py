@@ -6,7 +6,7 @@ from typing import Any, Self
 from clusterconsensus.store.caller import lease
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.sync.block import BaseBlock, Hold
-from clusterconsensus.sync.call_queue import Call
+from clusterconsensus.sync.call_queue import LoopCall
 from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
 
 
@@ -61,7 +61,7 @@ class Lease(BlockingWrapper[lease.Lease], BaseBlock[lease.Lease], lease.BaseLeas
         if self._is_over or bridge.loop_thread.is_current:
             self._async.on_lost(call)
         else:
-            registration = Call(register)
+            registration = LoopCall(register)
             bridge.begin_from_event_loop(registration)
             registration.done.wait()
 

@@ -2,18 +2,16 @@
 
 from collections.abc import Callable
 from copy import copy
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from clusterconsensus.store.recipes import mirror
 from clusterconsensus.store.recipes.map_replica import MapReplica
-from clusterconsensus.sync.call_queue import Call
+from clusterconsensus.sync.call_queue import LoopCall
 from clusterconsensus.sync.wrapper import AnyBridge, BlockingWrapper
 from clusterconsensus.util.affinity import is_in_event_loop
 
-ValueT = TypeVar("ValueT")
 
-
-class Mirror(BlockingWrapper[mirror.Mirror[ValueT]], mirror.BaseMirror[ValueT]):
+class Mirror[ValueT](BlockingWrapper[mirror.Mirror[ValueT]], mirror.BaseMirror[ValueT]):
     """A read-only mapping that follows a map; see ``clusterconsensus.store.Mirror``.
 
     It can be a module-level variable: the first read in each process loads the map, and later
@@ -22,7 +20,7 @@ class Mirror(BlockingWrapper[mirror.Mirror[ValueT]], mirror.BaseMirror[ValueT]):
 
     def __init__(self, bridge: AnyBridge[Any], make: Callable[[], mirror.Mirror[ValueT]]) -> None:
         super().__init__(bridge, make)
-        self._loads: dict[object, list[Call[None]]] = {}
+        self._loads: dict[object, list[LoopCall[None]]] = {}
         """For each process's copy: the first load that an event loop started, and the latest."""
 
     def _readable(self) -> MapReplica[ValueT]:
@@ -39,7 +37,7 @@ class Mirror(BlockingWrapper[mirror.Mirror[ValueT]], mirror.BaseMirror[ValueT]):
         """Block the caller's loop for the first load, but not for each retry during an outage."""
         loads = self._loads.setdefault(internals, [])
         if not loads or loads[-1].done.is_set:
-            call = Call(lambda: internals.open(None))
+            call = LoopCall(lambda: internals.open(None))
             self._bridge.current().begin_from_event_loop(call)
             loads[1:] = [call]
         loads[0].done.wait()

@@ -8,15 +8,21 @@ would load modules of another version.
 from contextlib import suppress
 from importlib import import_module
 
+from clusterconsensus.util.lazy_imports import resolve_all
 from clusterconsensus.util.variables import text_of
 
-CLIENT_MODULES = ("client.http",)
-MEMBER_MODULES = ("config.member_options", "store.config.retention", "store.store", "store.shared")
 
+def preload_configured_store(*, is_candidate: bool = False) -> None:
+    """Import a client's code, and also a member's if the variables name a directory.
 
-def preload_configured_store() -> None:
-    """Import a client's code, and also a member's if the variables name a directory."""
-    names = CLIENT_MODULES + MEMBER_MODULES if text_of("directory") else CLIENT_MODULES
+    Arguments:
+        is_candidate: Whether the member may run in this process, and serve other processes.
+    """
+    names = ["client.channel"]
+    if text_of("directory"):
+        names += ["store.config.from_env", "store.store"]
+        if is_candidate:
+            names += ["store.shared"]
     for name in names:
         with suppress(ImportError):  # a store that needs a missing extra reports that itself
-            import_module(f"clusterconsensus.{name}")
+            resolve_all(import_module(f"clusterconsensus.{name}"))

@@ -25,7 +25,7 @@ class Schedule(BlockingWrapper[schedule.Schedule]):
     A thread cannot be cancelled, so a long job should check ``tick.held``.
     """
 
-    def __iter__(self) -> Generator[Tick, None, None]:
+    def __iter__(self) -> Generator[Tick]:
         bridge, source = self._bridge.current(), self._async
         while True:
             hold = Hold(source.claim)

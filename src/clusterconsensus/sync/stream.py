@@ -5,23 +5,21 @@ import threading
 import time
 import weakref
 from collections.abc import AsyncIterator, Callable
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from clusterconsensus.calls.watch import QueryWatch
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.caller.arguments import ATTEMPT_SECONDS
 from clusterconsensus.store.closing import AsyncClosing
-from clusterconsensus.sync.call_queue import Call
+from clusterconsensus.sync.call_queue import LoopCall
 from clusterconsensus.sync.threads import Latch, check_timeout, unlocks_on_error
 from clusterconsensus.sync.wrapper import AnyBridge
-
-ValueT = TypeVar("ValueT")
 
 CHECK_SECONDS = 10.0
 """How often a reader checks that its stream exists: a signal handler can interrupt ``__del__``."""
 
 
-class _Reader(Generic[ValueT]):
+class _Reader[ValueT]:
     """The task that owns an async iterator and reads one item per request.
 
     Its reference to the ``Stream`` is weak, so a stream that the program drops is collected.
@@ -36,7 +34,7 @@ class _Reader(Generic[ValueT]):
         """Set when a watch has fixed its start, or has failed to."""
         self.request: Latch | None = None
         self.items: list[ValueT | Exception] = []
-        self.call = Call(self._run, self._wake)
+        self.call = LoopCall(self._run, self._wake)
 
     async def _run(self) -> None:
         source = self._make()
@@ -85,7 +83,7 @@ class _Reader(Generic[ValueT]):
         return self.request
 
 
-class Stream(Generic[ValueT]):
+class Stream[ValueT]:
     """A blocking iterator, as returned by ``watch`` and ``observe``.
 
     It ends on ``close``, at the end of its ``with`` block, when it is garbage collected, and when
@@ -194,6 +192,6 @@ class Stream(Generic[ValueT]):
         self.close()
 
 
-def opened(stream: Stream[ValueT]) -> Stream[ValueT]:
+def opened[ValueT](stream: Stream[ValueT]) -> Stream[ValueT]:
     """Start a stream now instead of on its first read."""
     return stream._open()

@@ -10,17 +10,15 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from clusterconsensus.util.clock import steady_seconds
 from clusterconsensus.util.green_threads import check_threads
 from clusterconsensus.util.os_threads import start_os_thread
 from clusterconsensus.util.platforms import IS_WINDOWS, SIGNAL_POLL_SECONDS
 
-MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 
-
-def unlocks_on_error(method: MethodT) -> MethodT:
+def unlocks_on_error[MethodT: Callable[..., Any]](method: MethodT) -> MethodT:
     """Make sure that a method that raises has released its object's reentrant ``_lock``.
 
     A signal handler can raise after ``with`` has acquired a lock and before the block begins.

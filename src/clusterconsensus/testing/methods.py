@@ -4,22 +4,18 @@ import itertools
 from collections.abc import Callable
 from time import time as wall_seconds
 from types import MethodType
-from typing import ParamSpec, TypeVar
 
 from clusterconsensus.codec import MsgpackCodec, result_encoder
 from clusterconsensus.machine import Machine, call
-from clusterconsensus.machine.atomic.runner import Encoded, Runner
+from clusterconsensus.machine.atomic.runner import AtomicRunner, Encoded
 from clusterconsensus.machine.base import execute, resolve
 from clusterconsensus.state import Context, chosen_version
 from clusterconsensus.util.clean_context import clean_context
 
-P = ParamSpec("P")
-ResultT = TypeVar("ResultT")
-
 _sequences = itertools.count(1)
 
 
-def with_context(
+def with_context[**P, ResultT](
     method: Callable[P, ResultT], /, *, time: float | None = None, version: int | None = None
 ) -> Callable[P, ResultT]:
     """Return a function that calls a method of a ``Machine`` with a ``self.context``.
@@ -56,7 +52,7 @@ def with_context(
     def apply(change: object, context: Context) -> bytes:
         if not machine.__atomic_since__:
             return encode(machine.apply(change, context))
-        runner = Runner(encode, is_test=True)  # a failure here is undone too
+        runner = AtomicRunner(encode, is_test=True)  # a failure here is undone too
         returned = execute(machine, *resolve(machine, change), context, runner)
         return returned.data if type(returned) is Encoded else encode(returned)
 

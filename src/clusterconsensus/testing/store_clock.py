@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Container, Iterator
 from datetime import UTC, datetime
+from itertools import batched
 
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.caller.arguments import Duration, duration, wait_timeout
@@ -130,8 +131,8 @@ class StoreClock:
         # A cancellation between the jump and the renewal would cost the holders their leases.
         await asyncio.shield(store.spawn(self._jump_and_renew(seconds)))
         due = [id for id in store.state.leases if not store.lease_seconds_left(id)]
-        for start in range(0, len(due), EXPIRIES_AT_ONCE):
-            await asyncio.gather(*map(self._expire, due[start : start + EXPIRIES_AT_ONCE]))
+        for ids in batched(due, EXPIRIES_AT_ONCE, strict=False):
+            await asyncio.gather(*map(self._expire, ids))
 
     async def _jump_and_renew(self, seconds: float) -> None:
         store = self._store

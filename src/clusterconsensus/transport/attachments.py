@@ -49,21 +49,22 @@ def encode(call: calls.Submit) -> bytes | None:
     if not (call.packed or isinstance(call.changes, TypedChanges)):
         return None
     attachments: list[Attachment] = []
-
-    def detach(part: object, path: list[int]) -> object:
-        if isinstance(part, bytes) and len(part) >= MIN_BYTES:
-            attachments.append(Attachment(path, part))
-            return ""
-        if isinstance(part, list | tuple) and len(part) <= MAX_SEARCHED_ITEMS:
-            return [detach(item, [*path, index]) for index, item in enumerate(part)]
-        return part
-
     plain = msgspec.to_builtins(call.changes, builtin_types=[bytes])
-    changes = [detach(change, [index]) for index, change in enumerate(plain)]
+    changes = [_detach(change, [index], attachments) for index, change in enumerate(plain)]
     if not attachments:
         return None
     json = msgspec.json.encode(replace(call, changes=changes))
     return msgspec.msgpack.encode(_Body(json, attachments))
+
+
+def _detach(part: object, path: list[int], attachments: list[Attachment]) -> object:
+    """Return a part of a change without its large values, and add those to a list."""
+    if isinstance(part, bytes) and len(part) >= MIN_BYTES:
+        attachments.append(Attachment(path, part))
+        return ""
+    if isinstance(part, list | tuple) and len(part) <= MAX_SEARCHED_ITEMS:
+        return [_detach(item, [*path, index], attachments) for index, item in enumerate(part)]
+    return part
 
 
 def split(body: bytes) -> tuple[bytes, list[Attachment]]:

@@ -4,14 +4,11 @@ Packages, including this one, register transports as entry points in the group
 ``clusterconsensus.transports``. A transport is imported only when it is requested.
 """
 
-from typing import TYPE_CHECKING
+lazy from importlib.metadata import EntryPoint, entry_points
 
 from clusterconsensus.errors import TransportError
 from clusterconsensus.settings import Settings
 from clusterconsensus.transport.base import Transport
-
-if TYPE_CHECKING:
-    from importlib.metadata import EntryPoint
 
 GROUP = "clusterconsensus.transports"
 
@@ -61,8 +58,6 @@ def make_transport(
 
 def _registered() -> dict[str, list[EntryPoint]]:
     """Return the entry points by name, ignoring duplicates with the same target."""
-    from importlib.metadata import entry_points  # slow to import, and rarely needed
-
     found: dict[str, dict[str, EntryPoint]] = {}
     for point in entry_points(group=GROUP):
         found.setdefault(point.name, {}).setdefault(point.value, point)

@@ -25,7 +25,7 @@ from clusterconsensus.util.os_threads import start_os_thread
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]
 Addresses = tuple[tuple[socket.AddressFamily, SocketAddress], ...]
-_GetAddrInfo = Callable[..., Any]
+type _GetAddrInfo = Callable[..., Any]
 
 LOOKUP_SECONDS = 60.0
 """The default limit of the wait for a name's first answer."""

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from contextvars import Context
 from threading import get_ident
-from typing import NoReturn
+from typing import NoReturn, Self
 from weakref import WeakSet
 
 from clusterconsensus.errors import ParticipantClosedError, WrongLoopError
@@ -44,6 +44,12 @@ def call_soon_if_open(
 
 class ProcessBound:
     """An object that refuses to be pickled with a clear error, as do the objects that hold it."""
+
+    def __copy__(self) -> Self:
+        """Return a shallow copy, which stays in this process. ``copy`` would use ``__reduce__``."""
+        made = object.__new__(type(self))
+        vars(made).update(vars(self))
+        return made
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(

@@ -7,14 +7,12 @@ creator handles the error. So an expected error must reach the creator without e
 import asyncio
 from collections.abc import Coroutine
 from contextvars import Context
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 Expected = type[Exception] | tuple[type[Exception], ...]
 
 
-class FallibleTask(asyncio.Future[T]):
+class FallibleTask[T](asyncio.Future[T]):
     """A replacement for ``asyncio.create_task``, whose task does not raise the ``expected`` errors.
 
     This future stands for the task. It gets the result or any error of ``work`` in the task's last

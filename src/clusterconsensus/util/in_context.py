@@ -3,13 +3,11 @@
 import types
 from collections.abc import Coroutine, Generator
 from contextvars import Context
-from typing import TypeVar, cast
-
-ResultT = TypeVar("ResultT")
+from typing import cast
 
 
 @types.coroutine
-def in_context(
+def in_context[ResultT](
     context: Context, work: Coroutine[object, None, ResultT]
 ) -> Generator[object, None, ResultT]:
     """Run each step of a coroutine in a context, and return its result."""

@@ -1,13 +1,14 @@
-"""Looks at the application's lazy imports without running them.
+"""Looks at the application's lazy imports without running them, and runs the library's own.
 
-A thread of the library must not run one. If the import breaks a cycle, it needs a module that the
-application's thread is still importing, while that thread waits for the library.
+A thread of the library must not run one of the application's. If the import breaks a cycle, it
+needs a module that the application's thread is still importing, while that thread waits for the
+library.
 """
 
 import sys
 import threading
 from collections.abc import Mapping
-from types import LazyImportType
+from types import LazyImportType, ModuleType
 from typing import Any
 
 
@@ -17,6 +18,16 @@ class _Thread(threading.local):
 
 
 THREAD = _Thread()
+
+
+def resolve_all(*modules: ModuleType) -> None:
+    """Run the lazy imports of the library's modules, before a process serves with them.
+
+    Later, a fork or a signal handler could interrupt an import, or a deploy replace its files.
+    """
+    for module in modules:
+        for name in dir(module):
+            getattr(module, name)
 
 
 def target_of(lazy: LazyImportType) -> str:
@@ -35,7 +46,7 @@ def loaded_names(namespace: Mapping[str, Any]) -> dict[str, Any]:
     return found
 
 
-_MISSING = object()
+_MISSING = sentinel("_MISSING")
 
 
 def _loaded_target(name: str, target: str) -> object:

@@ -13,11 +13,9 @@ import sys
 import sysconfig
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import compress
+from itertools import batched, compress
 from operator import call
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 STEP_OBJECTS = 200
 """The number of objects that one step of ``release`` handles."""
@@ -72,10 +70,9 @@ def long_lived_allocations() -> Iterator[None]:
         gc.callbacks.remove(on_collection)
 
 
-def sorted_in_runs(items: Sequence[T], key: Callable[[T], Any]) -> list[T]:
+def sorted_in_runs[T](items: Sequence[T], key: Callable[[T], Any]) -> list[T]:
     """Sort stably, in short runs, between which other threads can run."""
-    starts = range(0, len(items), SORTED_AT_ONCE)
-    runs = [sorted(items[start : start + SORTED_AT_ONCE], key=key) for start in starts]
+    runs = [sorted(run, key=key) for run in batched(items, SORTED_AT_ONCE, strict=False)]
     return list(heapq.merge(*runs, key=key))
 
 

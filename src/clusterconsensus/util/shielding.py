@@ -1,12 +1,9 @@
 """Waits for work that goes on when its caller is cancelled."""
 
 import asyncio
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def shielded(future: asyncio.Future[T]) -> T:
+async def shielded[T](future: asyncio.Future[T]) -> T:
     """Like ``asyncio.shield``, for work whose failure matters only to the callers that still wait.
 
     ``shield`` logs such a failure as an error if a caller was cancelled.

@@ -1,11 +1,8 @@
 """The binary file from which ``State.install`` reads a snapshot."""
 
 import io
-from collections.abc import Callable
-from typing import TYPE_CHECKING, BinaryIO
-
-if TYPE_CHECKING:
-    from _typeshed import SupportsRead, WriteableBuffer
+from collections.abc import Buffer, Callable
+from typing import BinaryIO
 
 BUFFER_BYTES = 64 * 1024
 MAX_ALLOCATION_BYTES = 16 * 1024 * 1024
@@ -15,7 +12,7 @@ MAX_ALLOCATION_BYTES = 16 * 1024 * 1024
 class _Source(io.RawIOBase):
     """A raw stream over any reader, which remembers the reader's first error."""
 
-    def __init__(self, reader: SupportsRead[bytes]) -> None:
+    def __init__(self, reader: io.Reader[bytes]) -> None:
         self._reader = reader
         self._offset = 0
         self.error: Exception | None = None
@@ -29,7 +26,7 @@ class _Source(io.RawIOBase):
     def readall(self) -> bytes:
         return self._read(-1)
 
-    def readinto(self, buffer: WriteableBuffer, /) -> int:
+    def readinto(self, buffer: Buffer, /) -> int:
         with memoryview(buffer) as view:
             data = self._read(len(view))
             view[: len(data)] = data
@@ -63,7 +60,7 @@ class _SnapshotFile(io.BufferedReader):
 
 
 def install_snapshot(
-    install: Callable[[BinaryIO], object], content: bytes | SupportsRead[bytes]
+    install: Callable[[BinaryIO], object], content: bytes | io.Reader[bytes]
 ) -> None:
     """Call a state's ``install`` with a read-only binary file that cannot seek, and close the file.
 

@@ -5,9 +5,6 @@ cycle through it is never collected. Without ``ctypes`` nothing is hidden, and p
 """
 
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 def _c_function(name: str) -> Callable[[object], None]:
@@ -15,7 +12,7 @@ def _c_function(name: str) -> Callable[[object], None]:
         from ctypes import PYFUNCTYPE, py_object, pythonapi
 
         return PYFUNCTYPE(None, py_object)((name, pythonapi))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return lambda _: None
 
 
@@ -24,7 +21,7 @@ track = _c_function("PyObject_GC_Track")
 """Undoes ``untrack``. The interpreter aborts if the object is tracked already."""
 
 
-def acyclic(container: T) -> T:
+def acyclic[T](container: T) -> T:
     """Untrack and return a list, a dict or an instance with slots that is never part of a cycle."""
     untrack(container)
     return container

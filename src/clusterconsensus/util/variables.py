@@ -9,9 +9,7 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterator
 from difflib import SequenceMatcher, get_close_matches
-from typing import NamedTuple, TypeVar
-
-ValueT = TypeVar("ValueT")
+from typing import NamedTuple
 
 PREFIX = "CLUSTERCONSENSUS_"
 
@@ -35,7 +33,7 @@ def text_of(option: str) -> str:
     return text
 
 
-def value_of(option: str, parse: Callable[[str], ValueT]) -> ValueT:
+def value_of[ValueT](option: str, parse: Callable[[str], ValueT]) -> ValueT:
     """Parse an option's variable.
 
     Raises:

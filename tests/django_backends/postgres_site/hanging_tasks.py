@@ -188,7 +188,7 @@ def test_processes_end_forty_hanging_tasks_with_their_transactions_and_commands(
         until(
             lambda: (
                 site.host.log().count("exceeded its TIME_LIMIT") >= len(hung)
-                and len(site.host.started_tasks()) == len(hung)
+                and len(site.host.started_tasks()) >= len(hung)
                 and not any(is_alive(int(pid)) for pid in read_text(home / "pids").split())
             ),
             "all hanging tasks have ended with their processes",

@@ -6,13 +6,14 @@ import os
 import sys
 from collections.abc import Mapping, MutableSequence
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, ClassVar, Final
 
 import pytest
 
 from clusterconsensus import Context, Machine, Refusal, Table
 from clusterconsensus.feature_levels import KINDS_LEVEL
 from clusterconsensus.machine.atomic.plan import plan_of
+from clusterconsensus.machine.atomic.undo_log import MIN_BULK
 from clusterconsensus.machine.protection.shallow_copy import ShallowCopy
 from tests.harness.commands import process_output
 from tests.harness.ports import free_ports
@@ -78,7 +79,7 @@ def test_aliases_are_tables_and_only_immutable_rows_need_no_saving():
     plan = plan_of(Hotel)
     assert plan.tables == ("guests", "boxes", "sealed", "labels")
     assert plan.flat == {"guests", "labels"}
-    assert "labels" not in plan.level_10_flat
+    assert plan.level_10_flat == {"guests"}
 
 
 @pytest.mark.parametrize("annotation", [Guests | None, list[Guests], ByName[Guests]])
@@ -151,3 +152,43 @@ def test_log_of_the_last_release_keeps_its_change_inside_a_frozendict(tmp_path, 
     [port] = free_ports(1)
     assert guests_after(unpacked(PREVIOUS.commit, tmp_path_factory), "new", "1") == 11
     assert guests_after(ROOT / "src", "old", "2") == 12
+
+
+@dataclass
+class Discreet:
+    guests: int = 0
+
+    def __getattribute__(self, name):
+        value = object.__getattribute__(self, name)
+        return dict(value) if name == "__dict__" else value
+
+
+@pytest.mark.parametrize("kind", [Room, Discreet])
+@pytest.mark.parametrize("count", [1, MIN_BULK])
+@pytest.mark.parametrize("replaces_dict", [False, True])
+def test_failed_call_gives_records_their_own_attributes_back(kind, count, replaces_dict):
+    class Wing(Machine, atomic_since=1):
+        rooms: list[kind] = []
+
+        def enter(self) -> None:
+            if replaces_dict:
+                self.rooms[0].__dict__ = {"guests": 1}
+            self.rooms[0].guests = 2
+            raise Refusal("too many")
+
+    wing = Wing()
+    wing.rooms += [kind() for _ in range(count)]
+    attributes = object.__getattribute__(wing.rooms[0], "__dict__")
+    with pytest.raises(Refusal):
+        wing.enter()
+    assert wing.rooms == [kind()] * count
+    assert object.__getattribute__(wing.rooms[0], "__dict__") is attributes
+
+
+def test_constants_are_no_attributes_of_the_state():
+    class Priced(Hotel):
+        RATES: Final = {"blue": 80}
+        FEES: Final[list[int]] = [5]
+        TAXES: ClassVar[list[int]] = [7]
+
+    assert plan_of(Priced).gated == plan_of(Hotel).gated

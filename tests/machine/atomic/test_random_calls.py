@@ -4,7 +4,7 @@ from collections import OrderedDict, deque
 
 import pytest
 
-from clusterconsensus.machine.atomic import columns, journal, layouts, plan, table
+from clusterconsensus.machine.atomic import columns, layouts, plan, table, undo_log
 from tests.machine.atomic.random_calls import compare_with_twin
 from tests.support.searches import how_many
 
@@ -16,7 +16,7 @@ CALLS = 60
 @pytest.mark.parametrize("batch", range(how_many(2, 100)))
 def test_failed_call_changes_nothing_and_successful_call_equals_the_plain_one(batch, monkeypatch):
     for seed in range(5 * batch, 5 * batch + 5):
-        monkeypatch.setattr(journal, "MIN_BULK", 1 + seed % 3)
+        monkeypatch.setattr(undo_log, "MIN_BULK", 1 + seed % 3)
         monkeypatch.setattr(table, "MIN_READ_AHEAD", 1)
         compare_with_twin(seed, CALLS)
 
@@ -68,7 +68,7 @@ FAULTS = {
         plan, "are_immutable", lambda *hints: all(map(is_own_class, hints))
     ),
     "nested objects": replace(layouts, "set", WithoutReferences, raising=False),
-    "scan of a table": replace(journal.Journal, "save_all", lambda *_: None),
+    "scan of a table": replace(undo_log.UndoLog, "save_all", lambda *_: None),
     "columns of dicts": replace(columns, "_restore_dicts", lambda *_: None),
     "columns of slots": replace(columns, "_restore_slots", lambda *_: None),
     "many containers": replace(columns, "_restore_each", lambda *_: None),
@@ -85,7 +85,7 @@ FAULTS = {
 @pytest.mark.parametrize("fault", FAULTS)
 def test_planted_fault_is_found(fault, monkeypatch):
     monkeypatch.setattr(plan, "LAYOUTS", layouts.Layouts(layouts._inspect))
-    monkeypatch.setattr(journal, "MIN_BULK", 3)
+    monkeypatch.setattr(undo_log, "MIN_BULK", 3)
     monkeypatch.setattr(table, "MIN_READ_AHEAD", 1)
     FAULTS[fault](monkeypatch)
     with pytest.raises(AssertionError):  # noqa: PT012

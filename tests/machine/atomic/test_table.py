@@ -2,11 +2,17 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
+from unittest.mock import Mock
 
 import pytest
 
 from clusterconsensus import Context, Machine, Table
 from clusterconsensus.feature_levels import UNDO_LEVEL
+from clusterconsensus.machine.atomic.declaration import Declaration
+from clusterconsensus.machine.atomic.observers import observers_by_machine_id
+from clusterconsensus.machine.atomic.runner import AtomicRunner
+from clusterconsensus.machine.base import method_of
+from clusterconsensus.testing import with_context
 
 
 class Holder(Machine, atomic_since=1):
@@ -46,6 +52,7 @@ USES = [
     lambda rows: [rows.__setitem__(key, [0]) for key in rows],
     lambda rows: (rows.clear(), rows.update({3: [0], 1: [0]})),
     lambda rows: isinstance(rows, Mapping),
+    lambda rows: (rows.setdefault(1, [7]), rows.setdefault(4, [7])),
 ]
 
 
@@ -98,6 +105,13 @@ class Lists(Holder):
     rows: Table[int, list[int]] = defaultdict(list, Holder.rows)  # noqa: RUF012
     counts: Table[str, int] = Counter()  # noqa: RUF012
 
+    def count(self, text: str) -> str:
+        self.counts.update("aabccc")
+        names = {"c": self.counts, "other": Counter("abbd"), "Counter": Counter}
+        exec(text, names)
+        self.counts = names.pop("c")
+        return repr(names.get("r"))
+
     def kinds(self) -> list[str]:
         return [type(self.rows).__name__, type(self.counts).__name__]
 
@@ -120,8 +134,30 @@ def test_view_of_a_defaultdict_uses_its_factory_as_the_dict_does(use):
     assert repr(lists.rows) == repr(rows)
 
 
-def test_defaultdict_has_a_view_from_its_level_and_a_counter_has_none():
-    assert Lists().kinds() == ["Table", "Counter"]
+@pytest.mark.parametrize(
+    "text",
+    [
+        "c['z'] += 2; r = c['y'], 'y' in c, c.get('y'); del c['y'], c['a']",
+        "c.update('az', b=2); c.update({'a': 5}); c.subtract('cq', b=9); c.update(c)",
+        "r = c.most_common(), c.most_common(n=1), c.total(), [*c.elements()], +c, -c",
+        "r = c + other, c - other, c & other, c | other, c ^ other, c + c",
+        "r = other + c, other - c, other & c, other | c, other ^ c, Counter(c), c.copy()",
+        "c['q'] = 0; r = c == Counter('aabccc'), c != other, c < other, c >= c, other <= c",
+        *(f"c {sign}= other" for sign in "+-&|^"),
+    ],
+)
+def test_view_of_a_counter_behaves_like_the_counter(text):
+    lists, earlier = Lists(), Lists()
+    with pytest.raises(ZeroDivisionError):
+        lists.count(text + "; 1 / 0")
+    assert repr(lists.counts) == "Counter()"
+    assert lists.count(text) == earlier.apply(["count", [text], {}], EARLIER)
+    assert type(lists.counts) is Counter
+    assert [*lists.counts.items()] == [*earlier.counts.items()]
+
+
+def test_defaultdict_has_a_view_from_its_level_as_has_a_counter():
+    assert Lists().kinds() == ["Table", "CounterTable"]
     assert Lists().apply(["kinds", [], {}], EARLIER) == ["defaultdict", "Counter"]
 
 
@@ -157,3 +193,61 @@ def test_item_of_another_table_is_refused_from_its_level_unless_it_has_left_that
     assert league.current == {"otters": 2}
     league.move(3)
     assert league.current == {"otters": 3}
+
+
+def test_each_dict_becomes_a_table_in_the_version_of_its_own_conversion():
+    class Converted(Machine, atomic_since=1, version=3, converted={"early": 2, "late": 3}):
+        early: Table[int, int] = {}  # noqa: RUF012
+        late: Table[int, int] = {}  # noqa: RUF012
+
+        def are_dicts(self) -> list[bool]:
+            return [type(self.early) is dict, type(self.late) is dict]
+
+    found = [with_context(Converted().are_dicts, version=version)() for version in (1, 2, 3)]
+    assert found == [[True, True], [False, True], [False, False]]
+
+
+def test_table_cannot_share_its_dict_with_a_new_row_that_contains_itself():
+    class Sharing(Holder):
+        others: Table[int, list] = {}  # noqa: RUF012
+
+        def share(self) -> None:
+            self.rows = {}
+            row = self.others[0] = [self.rows]
+            row.append(row)
+
+    sharing = Sharing()
+    with pytest.raises(TypeError, match="cannot share its dict"):
+        sharing.share()
+    assert (sharing.rows, sharing.others) == (Holder.rows, {})
+
+
+def test_trial_with_views_keeps_the_changes_of_a_failed_call_of_an_earlier_version():
+    class Adopting(Machine, version=3, atomic_since=2, converted={"rows": 3}):
+        rows: Table[int, int] = {1: 1}  # noqa: RUF012
+
+        def fail(self) -> None:
+            self.rows[2] = self.rows.pop(1)
+            raise LookupError(type(self.rows).__name__)
+
+    machine, runner = Adopting(), AtomicRunner()
+    runner.tries_views = True
+    context = Context(1, 0, 0.0, 1, version=1)
+    with pytest.raises(LookupError, match="Table"):
+        runner.run(machine, method_of(Adopting, "fail"), ((machine,), {}), context)
+    assert machine.rows == {2: 1}
+
+
+def test_removed_table_needs_no_conversion_unlike_one_that_becomes_a_dict():
+    written = Declaration(1, {"rows": True})
+    Declaration(1, {}).check(Holder, written, 1)
+    with pytest.raises(TypeError, match=r"Holder\.rows was a Table"):
+        Declaration(1, {"rows": False}).check(Holder, written, 1)
+
+
+@pytest.mark.parametrize("drop", [lambda rows: rows.update({1: []}), lambda rows: rows.pop(1)])
+def test_observer_sees_a_row_before_the_table_drops_it(monkeypatch, drop):
+    holder, observer = Holder(), Mock()
+    monkeypatch.setitem(observers_by_machine_id, id(holder), (observer,))
+    holder.run(drop)
+    observer.on_value.assert_any_call([1], "rows")

@@ -3,13 +3,18 @@
 import io
 import operator
 import random
+import weakref
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import islice
 
 from clusterconsensus import Index, Machine, Refusal, Table
 from clusterconsensus.machine.indexes.catalog import TableIndexes, catalog_of, guard_indexes
 from clusterconsensus.machine.readings.earlier_state import read_beside_calls
 from clusterconsensus.machine.readings.references import Survey
+from clusterconsensus.machine.readings.watch import SpoiledError
 from tests.machine.readings.random_readings import finish, snapshot_of
 
 
@@ -78,7 +83,7 @@ class Scanning(Machine):
         number = rng.choice((int, float))  # equal keys, which a lookup must not confuse
         key, ends = number(rng.randrange(size)), float(rng.randrange(-5, 50))
         code = rng.choice((None, rng.randrange(4 * size)))
-        match rng.randrange(22):
+        match rng.randrange(26):
             case 0 | 1 | 2:
                 owner = self.owners.get(rng.randrange(8)) or Owner(rng.choice(NAMES))
                 held.append(Lot(ends, owner, code))
@@ -112,8 +117,44 @@ class Scanning(Machine):
                     self.inner(rng.getrandbits(32), size, held, seen)
                 except KeyError as error:
                     seen.append(error.args[0][-200:])
+            case 18 | 19 if key in self.lots:
+                self._hold_across_lookups(rng, key, ends, seen)
+            case 20:
+                held.clear()
+            case 21:
+                self._get_again(rng, key, ends, seen)
             case _:
                 seen.append(self._look(rng))
+
+    def _look_at_all(self, seen):
+        seen.append(repr([list(self._find(name)) for name in ("ending", "by_owner", "by_tag")]))
+
+    def _hold_across_lookups(self, rng, key, ends, seen):
+        """Keep a single reference to a row or to a part, and change it after a lookup."""
+        match rng.randrange(5):
+            case 0:
+                change = partial(setattr, self.lots[key], "ends", ends)
+            case 1:
+                change = partial(vars(self.lots[key]).update, ends=ends)
+            case 2:
+                change = partial(self.lots[key].tags.append, rng.randrange(3))
+            case 3:
+                change = partial(setattr, self.lots[key].owner, "name", rng.choice(NAMES))
+            case 4:
+                change = partial(setattr, weakref.proxy(self.lots[key]), "ends", ends)
+        self._look_at_all(seen)
+        change()
+        self._look_at_all(seen)
+
+    def _get_again(self, rng, key, ends, seen):
+        """Change rows that the call has used and dropped, perhaps in a scan that began earlier."""
+        scan = iter(rng.choice((self.lots.values, self.lots.items))())
+        self._look_at_all(seen)
+        if key in self.lots:
+            self.lots[key].ends = ends
+        for each in islice(scan, rng.randrange(12)):
+            (each[1] if type(each) is tuple else each).ends += 1
+        self._look_at_all(seen)
 
     def _postpone(self, rng, size, ends, seen):
         """Loop over a lookup, and change the rows and look them up meanwhile."""
@@ -275,7 +316,7 @@ def check_fresh(machine):
 
 def run(seed, calls, size):
     """Raise ``AssertionError`` at the first difference, or return the numbers of the outcomes."""
-    rng = random.Random(seed)
+    rng, pace = random.Random(seed), random.Random(-seed - 1)
     machine, twin = Indexed(), Scanning()
     guard_indexes(machine)  # or a small table would be indexed again at each use
     outcomes = Counter()
@@ -290,18 +331,33 @@ def run(seed, calls, size):
             assert machine._look(random.Random(number)) == twin._look(random.Random(number))
             check_fresh(machine)
 
-    def some_calls():
-        while rng.random() < 0.1:
+    def finish_beside_calls(steps):
+        """The number of steps varies between runs, so it must not decide the calls."""
+        left = rng.randrange(25)
+
+        def some_calls():
+            nonlocal left
+            while left and pace.random() < 0.1:
+                left -= 1
+                call()
+
+        result = None
+        with suppress(SpoiledError):  # garbage of a failed call may refer to a row
+            result = finish(steps, some_calls)
+        for _ in range(left):
             call()
+        return result
 
     while outcomes.total() < calls:
         call()
         if rng.random() < 0.03:  # take a snapshot beside further calls, and return to it
             survey = Survey(machine)
-            finish(survey.steps(), some_calls)
+            finish_beside_calls(survey.steps())
             steps = read_beside_calls(machine, snapshot_of(machine), survey.finish())
             data = b"".join(finish(snapshot_of(machine)()))
-            assert b"".join(finish(steps, some_calls)) == data, (seed, outcomes.total())
+            if (chunks := finish_beside_calls(steps)) is not None:
+                assert b"".join(chunks) == data, (seed, outcomes.total())
+                outcomes["compared"] += 1
             machine = rng.choice((machine, Indexed()))
             guard_indexes(machine)
             machine.install(io.BytesIO(data))

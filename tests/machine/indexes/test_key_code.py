@@ -124,3 +124,18 @@ settings = Settings(77, "alpha")
 def test_checksum_covers_only_the_members_and_constants_that_a_key_uses(key, old, new, is_edit):
     source = f"{HELPERS}key = {key}"
     assert (checksum(source.replace(old, new)) != checksum(source)) == is_edit
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        "lambda lot, step=7: lot.ends // step",
+        "lambda lot, *, step=7: lot.ends // step",
+        "functools.partial(lambda step, lot: lot.ends // step, 7)",
+        "functools.partial(lambda lot, step: lot.ends // step, step=7)",
+        "lambda lot: key(lot.parent) if lot.parent else 7",
+    ],
+)
+def test_checksum_covers_defaults_bound_arguments_and_recursive_keys(key):
+    source = f"import functools\nclass Lot: pass\nkey = {key}"
+    assert checksum(source) == checksum(source) != checksum(source.replace("7", "8"))

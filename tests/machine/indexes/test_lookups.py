@@ -7,6 +7,7 @@ import io
 import itertools
 import pickle
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -17,6 +18,7 @@ import pytest
 from clusterconsensus import Index, Machine, Refusal, Table, outbox, query
 from clusterconsensus.machine.atomic import advice
 from clusterconsensus.machine.atomic.plan import plan_of
+from clusterconsensus.machine.indexes.blocks import Blocks
 from clusterconsensus.machine.indexes.catalog import catalog_of, guard_indexes, index_problems
 from clusterconsensus.simulation import check_state
 from clusterconsensus.testing import with_context
@@ -446,3 +448,140 @@ def test_index_of_a_plain_dict_or_with_an_unknown_version_is_refused():
         Early()
     with pytest.raises(TypeError, match="must get a Table of its class"):
         type("Foreign", (Machine,), {"in_order": Index({})})
+
+
+@dataclass
+class Point:
+    x: int
+    y: int
+
+
+class Plane(Machine):
+    points: Table[int, Point] = {number: Point(number, number) for number in range(30)}
+    by_x = Index(points, lambda point: point.x)
+    by_y = Index(points, lambda point: point.y)
+
+    def move_and_return(self) -> list[list[int]]:
+        point = self.points[1]
+        self.by_y(1)
+        self.by_y(1)
+        point.x = point.y = 99
+        moved = list(self.by_x(99))
+        point.y = 1
+        return [moved, list(self.by_y(1)), list(self.by_y(99))]
+
+    def visit(self) -> None:
+        for x in range(30):
+            self.by_x(x).first()
+
+
+@pytest.mark.essential
+def test_lookup_finds_a_row_that_got_its_key_back_after_a_lookup_in_another_index():
+    plane = guarded(Plane())
+    assert plane.move_and_return() == [[1], [1], []]
+
+
+def test_lookups_do_not_compute_the_keys_of_other_indexes_again(monkeypatch):
+    plane = guarded(Plane())
+    computed = []
+    monkeypatch.setattr(Plane.by_y, "key", lambda point: computed.append(point) or point.y)
+    plane.visit()
+    assert 30 <= len(computed) <= 2 * 30
+
+
+class Posts(Machine):
+    tags: Table[int, tuple[str, ...]] = {}
+    by_first_tag = Index(tags, lambda tags: next(iter(tags)))
+
+    def add(self, rows: dict[int, tuple[str, ...]]) -> None:
+        self.tags.update(rows)
+
+
+@pytest.mark.essential
+def test_stop_iteration_from_a_key_function_concerns_only_its_row():
+    rows = {number: () if number == 5 else ("news",) for number in range(40)}
+    with pytest.raises(TypeError, match=r"failed for tags\[5\]: StopIteration"):
+        guarded(Posts()).add(rows)
+    posts = Posts()
+    posts.tags = rows
+    assert list(posts.by_first_tag("news")) == [number for number in rows if number != 5]
+
+
+def test_index_starts_over_although_the_call_that_found_it_wrong_has_failed():
+    @dataclass(frozen=True)
+    class Lot:
+        ends: int
+
+    class House(Machine):
+        lots: Table[int, Lot] = {1: Lot(1), 2: Lot(2)}
+        ending = Index(lots, lambda lot: lot.ends)
+
+        def move(self) -> None:
+            self.lots[1] = Lot(3)
+            raise Refusal(str(list(self.ending())))
+
+    house = guarded(House())
+    object.__setattr__(house.lots[1], "ends", 0)
+    with pytest.raises(Refusal, match=r"\[2, 1\]"):
+        house.move()
+    assert list(house.ending()) == [1, 2]
+
+
+def test_lookup_finds_a_changed_row_while_another_has_a_broken_key():
+    class Members(Machine):
+        users: Table[int, User] = {1: User("x", "a"), 2: User("x", "b")}
+        by_email = Index(users, lambda user: user.email.lower())
+
+        def hand_over(self) -> list[int]:
+            first, second = self.users.values()
+            self.by_email()
+            first.email, second.email = None, "a"
+            found = list(self.by_email("a"))
+            first.email = "b"
+            return found
+
+    assert guarded(Members()).hand_over() == [2]
+
+
+def test_lookup_in_another_thread_is_refused_during_a_direct_call():
+    class Threaded(Values):
+        def count(self) -> int:
+            with ThreadPoolExecutor(1) as pool:
+                return len(pool.submit(self.by_value).result())
+
+    with pytest.raises(RuntimeError, match="another thread than the one that changes it"):
+        Threaded().count()
+
+
+def test_record_whose_field_is_of_another_kind_is_refused_as_a_bound():
+    @dataclass(frozen=True)
+    class Seat:
+        number: Any
+
+    with pytest.raises(TypeError, match=r"index by_value: .*a number, not text"):
+        filled(Seat(1)).by_value(above=Seat("1"))
+
+
+def test_span_keeps_its_entries_while_the_blocks_change():
+    blocks = Blocks([([b"a", b"c"], [1, 3])])
+    span = blocks.span(b"a", b"z")
+    blocks.add(b"b", 2)
+    assert [blocks.remove(each) for each in (b"a", b"b", b"c", b"c")] == [True, True, True, False]
+    assert (list(span), list(span.entries())) == ([1, 3], [b"a", b"c"])
+
+
+def test_lookup_forgets_a_replacement_that_a_failed_inner_call_had_looked_up():
+    class Retrying(Machine):
+        values: Table[int, str] = {0: "a"}
+        by_value = Index(values, str)
+
+        def attempt(self) -> None:
+            self.values[0] = "b"
+            raise Refusal(str(list(self.by_value("b"))))
+
+        def recover(self) -> list[list[int]]:
+            with pytest.raises(Refusal, match=r"\[0\]"):
+                self.attempt()
+            return [list(self.by_value(each)) for each in "ab"]
+
+    assert guarded(Retrying()).recover() == [[0], []]

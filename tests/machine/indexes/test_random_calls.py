@@ -2,7 +2,17 @@
 
 import pytest
 
-from clusterconsensus.machine.indexes import blocks, holders, lookup, sorting, upkeep
+from clusterconsensus.machine.atomic import table
+from clusterconsensus.machine.indexes import (
+    blocks,
+    catalog,
+    holders,
+    lookup,
+    sorting,
+    unheld,
+    upkeep,
+    watched,
+)
 from tests.machine.indexes.random_calls import run
 from tests.machine.readings.random_readings import use_short_steps
 from tests.support.searches import how_many
@@ -16,6 +26,8 @@ def small_blocks(monkeypatch):
     monkeypatch.setattr(sorting, "PACKED_AT_ONCE", 2)
     monkeypatch.setattr(lookup, "FEW_KEYS", 3)
     monkeypatch.setattr(lookup, "FEW_ROWS", 3)
+    monkeypatch.setattr(catalog, "MIN_BULK", 3)
+    monkeypatch.setattr(watched, "PATIENCE", 0)
 
 
 @pytest.mark.essential
@@ -23,7 +35,9 @@ def small_blocks(monkeypatch):
 @pytest.mark.parametrize("seed", range(how_many(3, 300)))
 def test_random_calls_end_as_those_of_a_twin_that_scans(seed):
     outcomes = run(seed, calls=200, size=(6, 15, 40)[seed % 3])
-    assert min(outcomes[each] for each in ("done", "failed", "refused")) > 0
+    if not (outcomes["refused"] and outcomes["compared"]):  # both are rare
+        outcomes += run(seed + 1_000, calls=600, size=6)
+    assert min(outcomes[each] for each in ("done", "failed", "refused", "compared")) > 0
 
 
 class _NoSpans(set):
@@ -36,9 +50,19 @@ def _span_without_copy(self, *args, span=blocks.Blocks.span, **named):
     return span(self, *args, **named)
 
 
+def _add_row_alone(row, parts, _):
+    parts[id(row)] = row
+    return [id(row)]
+
+
 BUGS = {
     "no undo": (upkeep.Changes, "_rewind", lambda *_: None),
-    "no second look": (upkeep.Changes, "_altered", lambda *_: []),
+    "no second look": (watched.WatchedRows, "altered", lambda *_: ([], 0)),
+    "a resting row is never checked again": (watched.WatchedRows, "wake", lambda *_: None),
+    "held rows rest": (watched, "unheld_rows", lambda rows, *_: {k: [id(rows[k])] for k in rows}),
+    "held parts are missed": (unheld, "_add_parts", _add_row_alone),
+    "weak references are missed": (unheld, "getweakrefcount", lambda _: 0),
+    "undone writes are missed": (table, "_note_undone", lambda *_: None),
     "no constraints": (upkeep.Changes, "_enforce", lambda *_: None),
     "an assigned table is missed": (upkeep.Changes, "_is_tracked", lambda *_: True),
     "the written key is kept": (upkeep, "_own_key", lambda _, key: key),

@@ -246,7 +246,8 @@ def test_row_that_a_query_keeps_and_a_call_drops_is_saved_as_it_was(
     reasons = []
     monkeypatch.setattr(PauseWarning, "on_pause", lambda _, __, reason: reasons.append(reason))
     run(main())
-    assert any("a query has kept" in each for each in reasons) == (query is not read_account)
+    has_waited = any("from outside the state" in each for each in reasons)
+    assert has_waited == (phase is EarlierState and query is not read_account)
 
 
 def request_digests(member):

@@ -32,7 +32,7 @@ class Booking:
     expires: float | None
 
 
-class Seats(Machine, atomic_since=1):
+class Seats(Machine):
     bookings: Table[int, Booking] = {}
 
     def hold(self, seat: int, customer: str, seconds: float) -> Booking:
@@ -74,6 +74,13 @@ def test_unit_test_passes(tmp_path):
     (tmp_path / "seat_service.py").write_text(example("service/program"))
     call = "test_hold_keeps_others_out_until_it_expires()"
     python("-c", example("service/unit-test") + "\n" + call, cwd=tmp_path)
+
+
+@pytest.mark.slow
+def test_test_with_a_member_passes(tmp_path):
+    (tmp_path / "seat_service.py").write_text(example("service/program"))
+    call = "test_purchase_sends_a_ticket(Path('data'))"
+    python("-c", example("service/member-test") + "\n" + call, cwd=tmp_path)
 
 
 @pytest.mark.slow

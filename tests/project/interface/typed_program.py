@@ -19,7 +19,7 @@ from clusterconsensus import (
 )
 from clusterconsensus.admin import Admin
 from clusterconsensus.client import Client
-from clusterconsensus.jobs import Jobs, RunningTask, TaskResult, current_task
+from clusterconsensus.jobs import Jobs, RunningTask, Task, TaskResult, current_task
 from clusterconsensus.participant.tracing import TracedParticipant
 from clusterconsensus.store import Lock, SharedStore, Store, StoreClient
 from clusterconsensus.testing import with_context
@@ -178,6 +178,15 @@ def blocking_tasks(jobs: Jobs[sync.StoreClient]) -> None:
     assert_type(annotated.value, str | None)
     annotated.wait().upper()
     annotated = count.enqueue(limit=1)  # type: ignore[assignment]
+
+
+def widened(task: Task[sync.Store, [int], str, str]) -> Task[sync.Store, [int], object, object]:
+    return task
+
+
+def queue_without_a_type(queue: sync.Queue, claim: sync.QueueClaim) -> None:
+    assert_type(queue, sync.Queue[bytes])
+    assert_type(claim, sync.QueueClaim[bytes])
 
 
 async def async_tasks(jobs: Jobs[Store]) -> None:

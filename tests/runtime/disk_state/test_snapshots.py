@@ -8,7 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from clusterconsensus import ReplayError, StateFailedError
+from clusterconsensus.consensus.trust import certain, likely
+from clusterconsensus.errors import DiskFullError
 from clusterconsensus.runtime.snapshots import scrubber
+from clusterconsensus.runtime.versions.replay.verifier import Replay
 from clusterconsensus.storage.files import RealFiles
 from clusterconsensus.storage.journal import Journal
 from clusterconsensus.storage.snapshot_store import SnapshotStore
@@ -112,6 +115,7 @@ def test_files_that_fail_to_open_are_rebuilt_without_a_corrupt_snapshot(tmp_path
     run(main())
 
 
+@pytest.mark.essential
 def test_nothing_is_compacted_until_the_snapshots_are_verified(
     tmp_path, slow_verification, compactions
 ):
@@ -200,6 +204,34 @@ def test_changed_class_takes_a_snapshot_before_its_start_returns(tmp_path):
             assert member.status().divergences == 0
 
     run(main())
+
+
+@pytest.mark.slow
+def test_rebuild_without_that_snapshot_lowers_the_rank(tmp_path, monkeypatch):
+    class Edited(Ledger):
+        def apply(self, change, context):
+            return super().apply(int(change), context)
+
+    def fail(*_):
+        raise DiskFullError("no space")
+
+    def note_rank(replay, scan, rank_copy=Replay.rank_copy):
+        rank_copy(replay, scan)
+        ranks.append((replay.rank, replay.last_change_seq))
+
+    async def main():
+        async with stopped(tmp_path) as members:
+            monkeypatch.setattr(SnapshotStore, "write", fail)
+            monkeypatch.setattr(Replay, "rank_copy", note_rank)
+            await members.start("a", state=Edited())
+            await members.stop("a")
+            (tmp_path / "a" / "bookmark").unlink()
+            await members.start("a", state=Edited())
+
+    ranks = []
+    run(main())
+    (resumed, changed), (rebuilt, _) = ranks
+    assert (resumed, rebuilt) == (certain(changed), likely(changed - 1))
 
 
 @pytest.mark.slow

@@ -129,6 +129,7 @@ def test_idle_member_commits_by_itself_and_then_rests(tmp_path, monkeypatch):
     run(main())
 
 
+@pytest.mark.slow
 def test_crash_after_a_restart_without_changes_resumes(tmp_path):
     async def main():
         async with running(tmp_path, make_state=SqliteRows) as members:
@@ -160,6 +161,7 @@ def test_changed_class_resumes_after_one_snapshot(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.slow
 def test_member_resumes_after_it_has_installed_a_snapshot(tmp_path, engine):
     async def main():
         async with running(tmp_path, make_state=engine) as members:

@@ -111,6 +111,7 @@ def test_follower_scans_once_in_each_tick_however_many_calls_it_applies(scans):
     simulate(scenario, names="ab", has_handler=False)
 
 
+@pytest.mark.slow
 def test_new_master_performs_the_items_that_it_has_got_in_a_snapshot(caplog, monkeypatch):
     settings = replace(outbox_world.SETTINGS, keep_log_entries=1, max_kept_log_entries=1)
     monkeypatch.setattr(outbox_world, "SETTINGS", settings)

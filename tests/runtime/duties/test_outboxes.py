@@ -256,6 +256,7 @@ def test_item_that_its_method_adds_again_is_paused():
     simulate(scenario, decline)
 
 
+@pytest.mark.slow
 def test_key_that_other_calls_keep_adding_is_neither_paused_nor_old():
     async def scenario(members):
         async def charge(key, item):

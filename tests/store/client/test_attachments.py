@@ -9,11 +9,13 @@ from clusterconsensus import InvalidChangeError, OutcomeUnknownError, calls
 from clusterconsensus.client import failover
 from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
 from clusterconsensus.store import Put
-from clusterconsensus.transport import attachments
+from clusterconsensus.transport import attachments, line_frames
 from clusterconsensus.transport.client_protocol import Reply, respond
 from clusterconsensus.transport.responder import BadRequestError, Caller
 from tests.store.client import rig as rig_module
+from tests.store.client.line_rig import line_client
 from tests.store.client.rig import simulate
+from tests.support.garbage import left_in_cycles
 
 VALUE = random.Random(1).randbytes(100_000)
 
@@ -72,6 +74,20 @@ def test_refused_attachments_are_sent_again_as_json(obstacle, monkeypatch):
         assert [VALUE in body for body in bodies] == [True, False]
         entry = await store.entry("a")
         assert (entry.value, entry.version) == (VALUE, 1)
+
+    simulate(main)
+
+
+@pytest.mark.essential
+def test_large_put_is_freed_without_a_garbage_collection():
+    async def main(rig):
+        await rig.cluster("a")
+        client = await line_client(rig)  # its line refuses the value, and HTTP takes over
+        await client.warm_up()
+        with left_in_cycles(calls.Submit | attachments.Attachment) as kept:
+            await client.put("a", bytes(line_frames.MAX_REQUEST_BYTES))
+            await client.get("k")
+        assert not kept
 
     simulate(main)
 

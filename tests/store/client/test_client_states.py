@@ -120,7 +120,7 @@ def test_each_watch_gets_its_own_events_and_a_compacted_one_fails_alone(is_bare)
         await member.put("b", "")
         for end, keys in [(b"d", b"cb"), (b"\0", b"dcb")]:
             ranges = Range(b"a", revision=1), Range(b"a", revision=4), Range(b"b", end, revision=4)
-            reads = map(take, map(client.watch_range, ranges), (1, 1, 2))
+            reads = map(take, map(client.watch_range, ranges), (1, 1, 2), strict=True)
             failure, *found = await asyncio.gather(*reads, return_exceptions=True)
             assert isinstance(failure, errors.CompactedError)
             assert [

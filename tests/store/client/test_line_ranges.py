@@ -35,11 +35,37 @@ def test_only_large_ranges_use_http(monkeypatch):
         assert await uses_http("many/")
         revision = await store.put("other", "v")
         await store.delete_range("many/")
-        assert not await uses_http("many/")
-        assert await uses_http("many/", revision=revision)
+        assert not await uses_http("many")
+        assert await uses_http("many", revision=revision)
         await store.compact(revision + 1)
         with pytest.raises(CompactedError):
             await client.range("few/", revision=revision)
+
+    simulate(main)
+
+
+def test_range_that_was_large_makes_no_further_attempt_on_the_line(monkeypatch):
+    async def main(rig):
+        client, _ = await filled(rig, monkeypatch)
+        await client.range("many/")
+        client.frames.clear()
+        assert len((await client.range("many/", after="many/1")).kvs) == 3
+        assert client.frames == []
+        await client.range("few/")
+        assert client.frames
+
+    simulate(main)
+
+
+def test_range_begins_with_http_while_responses_are_slow(monkeypatch):
+    async def main(rig):
+        client, _ = await filled(rig, monkeypatch)
+        client.line_delay = 2 * line.NEAR_SECONDS
+        await client.get("few/1")
+        assert not client.sent
+        client.frames.clear()
+        assert (await client.range("large/")).count == 1
+        assert (client.frames, client.sent) == ([], {"read": 1})
 
     simulate(main)
 

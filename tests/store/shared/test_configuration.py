@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from clusterconsensus import Participant, Settings, Tls, admin
+from clusterconsensus import Participant, Settings, Tls
 from clusterconsensus.storage import endpoint
 from clusterconsensus.store import HistoryRetention, SharedStore, Store, shared
 from clusterconsensus.store.shared import config as config_module
@@ -68,7 +68,7 @@ def parts(monkeypatch):
     monkeypatch.setattr(config_module, member, parts.store)
     monkeypatch.setattr(config_module, "default_transport", parts.transport)
     monkeypatch.setattr(config_module, "check_protection", parts.check_protection)
-    monkeypatch.setattr(admin, "Admin", parts.admin)
+    monkeypatch.setattr("clusterconsensus.store.shared.config.Admin", parts.admin)
     return parts
 
 

@@ -17,7 +17,7 @@ from clusterconsensus.sync import Client, StoreClient
 from tests.participant.helpers import Ports
 from tests.store.shared.helpers import has_process, member_pid, stop_member
 from tests.store.shared.servers import get, running
-from tests.support.patience import PATIENCE
+from tests.support.patience import BUSY, PATIENCE
 from tests.support.searches import how_many
 from tests.sync.helpers import until
 
@@ -100,7 +100,8 @@ def test_deploys_and_a_killed_member_fail_no_request_and_lose_no_lock(tmp_path):
         remote = {"tls": tls, "timeout": PATIENCE}
         with (
             StoreClient(list(admins.values()), **remote) as client,
-            client.lock("held", ttl=PATIENCE / 2) as held,
+            # Under load, the members stop while their workers start, and nobody can renew a lock.
+            client.lock("held", ttl=20 * BUSY) as held,
             ThreadPoolExecutor(3) as pool,
         ):
             loads = pool.map(load, fronts.values())

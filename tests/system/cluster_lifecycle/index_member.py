@@ -16,6 +16,10 @@ from tests.system.cluster_lifecycle.upgrade_member import say
 
 USERS = 30
 CALLERS = 3
+PAUSE_SECONDS = 0.03
+QUICK_CALLS = 50
+"""Each time a member has made this many calls since its last command, its pauses become longer.
+Otherwise a slow machine would make the log longer, whose replay would then take longer still."""
 
 
 @dataclass
@@ -64,6 +68,7 @@ class Host:
         )
         self.rng = random.Random(f"{order['id']} {order['version']}")
         self.is_paused = False
+        self.calls_since_command = 0
         self.callers = []
         self.refusers = []
         self.answered = asyncio.Event()
@@ -78,7 +83,8 @@ class Host:
                 except Refusal as refusal:
                     self.refusers += [word for word in str(refusal).split() if "by_" in word]
                     self.answered.set()
-            await asyncio.sleep(0.03)  # limits the load
+            self.calls_since_command += 1
+            await asyncio.sleep(PAUSE_SECONDS * (1 + self.calls_since_command // QUICK_CALLS))
 
     async def progress(self):
         await self.refusals(count=3)
@@ -111,6 +117,7 @@ async def main():
         say(ready=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
             command = json.loads(line)
+            host.calls_since_command = 0
             say(answer=command["number"], result=await getattr(host, command["do"])())
 
 

@@ -26,7 +26,6 @@ import tempfile
 import time
 from collections import Counter
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from tests.support.patience import PATIENCE
 from tests.system.cluster_lifecycle.children import Child, check
@@ -41,10 +40,8 @@ LEAST_STEPS = 3
 MAX_CHANGES = 20_000_000
 MAX_RESIDENT_BYTES = 256 * 1024 * 1024
 
-CardT = TypeVar("CardT")
 
-
-class Deck(Generic[CardT]):
+class Deck[CardT]:
     """Deals items in random order, and reshuffles when all are used."""
 
     def __init__(self, rng: random.Random, cards: tuple[CardT, ...]) -> None:

@@ -127,4 +127,4 @@ def test_rolling_upgrade_under_traffic_loses_nothing(tmp_path, tmp_path_factory,
             assert await ask(group, name, "dump") == await ask(group, "a", "dump")
             assert not (await group.running[name].ask("status"))["divergences"]
 
-    run(tmp_path, "abc", released, story)
+    run(tmp_path, "abc", released, story, patience=3)

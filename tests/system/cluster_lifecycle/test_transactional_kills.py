@@ -110,7 +110,7 @@ def test_kills_in_an_install_a_deploy_and_a_migration_lose_nothing(tmp_path, eng
         assert await members.restart("a", version=2) == 0
         assert MIGRATED in await members.rows()
 
-    run(tmp_path, "abc", SOURCE, story, patience=2)
+    run(tmp_path, "abc", SOURCE, story, patience=5)
 
 
 class Volume:

@@ -25,9 +25,11 @@ class Report:
         try:
             status = json.loads(output)
             found = [f"{each['level']}: {each['text']}" for each in status["findings"]]
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             raise StepError(f"status has exited with {exit_status} and printed {output}") from None
-        if len(found) != len(expected) or not all(map(str.startswith, found, expected)):
+        if len(found) != len(expected) or not all(
+            map(str.startswith, found, expected, strict=True)
+        ):
             raise StepError(f"the findings are {found} instead of {expected}")
         if exit_status != self.exit_status:
             raise StepError(f"status has exited with {exit_status} instead of {self.exit_status}")

@@ -20,7 +20,7 @@ try:
     clusterconsensus.client.Client("127.0.0.1:1", "shop")
 except ModuleNotFoundError as error:
     print(error)
-for module in ("transport.asgi.listener", "transport.http.transport"):
+for module in ("transport.asgi.listener", "transport.http.transport", "admin", "store.shared"):
     try:
         __import__(f"clusterconsensus.{module}")
     except ModuleNotFoundError as error:
@@ -42,7 +42,7 @@ def test_missing_package_error_names_the_http_extra() -> None:
     )
     assert not run.stderr
     lines = run.stdout.splitlines()
-    assert len(lines) == 4
+    assert len(lines) == 6
     for line in lines:
         assert "which comes with the extra 'http': pip install 'clusterconsensus[http]'" in line
     assert "clusterconsensus.client.http needs httptools" in lines[0]

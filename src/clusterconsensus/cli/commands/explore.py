@@ -11,6 +11,7 @@ import msgspec
 from clusterconsensus.cli.atomic_write import check_writable, write_text
 from clusterconsensus.cli.progress import progress
 from clusterconsensus.verification.explorer import Bounds, Exploration, Progress, explore
+lazy from clusterconsensus.verification import mutants
 
 FOUND = 1
 INTERRUPTED = 130
@@ -39,8 +40,6 @@ def run(options: argparse.Namespace) -> int:
         check_writable(path, "--story", options.refuse)
     bug: AbstractContextManager[None] = nullcontext()
     if options.mutant is not None:
-        from clusterconsensus.verification import mutants
-
         if options.mutant not in mutants.MUTANTS:
             options.refuse(f"--mutant: no mutant {options.mutant!r}; simulate --list-mutants")
         bug = mutants.apply(options.mutant)

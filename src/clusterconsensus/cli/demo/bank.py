@@ -13,8 +13,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from clusterconsensus import Context
-from clusterconsensus.state import Readable
+from clusterconsensus.state import Context, Readable
 from clusterconsensus.util.checksum import crc32
 
 ACCOUNTS = 12

@@ -9,7 +9,6 @@ import signal
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 from clusterconsensus.cli.demo.bank import Book
 from clusterconsensus.cli.demo.plan import MemberArguments
@@ -40,8 +39,6 @@ ORDER_TIMEOUT_SECONDS = 20.0
 IDS = "abcdefghi"
 ROLES_IN_ORDER = ("master", "follower")
 
-FoundT = TypeVar("FoundT")
-
 
 class ClusterMember:
     """One member: its process and how to reach it."""
@@ -60,7 +57,9 @@ class ClusterMember:
         return answer if isinstance(answer, Status) else None
 
 
-async def until(what: str, seconds: float, look: Callable[[], Awaitable[FoundT | None]]) -> FoundT:
+async def until[FoundT](
+    what: str, seconds: float, look: Callable[[], Awaitable[FoundT | None]]
+) -> FoundT:
     """Poll until ``look`` returns a value, and return that value.
 
     Arguments:

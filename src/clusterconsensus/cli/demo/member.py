@@ -11,17 +11,6 @@ import logging
 import signal
 import sys
 
-from clusterconsensus import (
-    ConsensusError,
-    Member,
-    MsgpackCodec,
-    NotAppliedError,
-    Outcome,
-    OutcomeUnknownError,
-    Participant,
-    Settings,
-    TcpTransport,
-)
 from clusterconsensus.cli.demo.bank import Bank, Book, Transfer
 from clusterconsensus.cli.demo.plan import MemberArguments
 from clusterconsensus.cli.demo.protocol import (
@@ -42,6 +31,13 @@ from clusterconsensus.cli.demo.protocol import (
     decode_request,
     line_of,
 )
+from clusterconsensus.codec import MsgpackCodec
+from clusterconsensus.consensus.types import Member
+from clusterconsensus.errors import ConsensusError, NotAppliedError, Outcome, OutcomeUnknownError
+from clusterconsensus.participant import Participant
+from clusterconsensus.settings import Settings
+from clusterconsensus.transport.tcp import TcpTransport
+lazy from clusterconsensus.admin import Admin
 
 CLUSTER = "bank"
 STOPPED_BY_ITSELF = 70
@@ -183,8 +179,6 @@ def _dashboard(
     """Return the admin listener's context manager, or a no-op without ``--dashboard``."""
     if not dashboards:
         return contextlib.nullcontext()
-    from clusterconsensus.admin import Admin  # needs the extra ``http``
-
     return Admin(participant, address=dashboards[participant.member.id], others=dashboards)
 
 

@@ -24,7 +24,7 @@ from clusterconsensus.cli.demo.plan import Fault, FaultKind, Options, WriterArgu
 from clusterconsensus.cli.demo.processes import Child, DemoError
 from clusterconsensus.cli.demo.report import Failover
 from clusterconsensus.cli.demo.view_model import MemberScene, Scene, View
-from clusterconsensus.cli.demo.writer import Journal, Lane, TransferOutcome, read_journal
+from clusterconsensus.cli.demo.writer import Lane, OutcomeFile, TransferOutcome, read_journal
 
 WRITERS = 3
 LANES = 8
@@ -73,7 +73,7 @@ class Supervisor:
         self._names = [member.id for member in self._cluster.members]
         self._ports = [member.port for member in self._cluster.members]
         self._writers = [self._writer(index) for index in range(WRITERS)]
-        self._probe_journal = Journal(directory / "supervisor.journal")
+        self._probe_journal = OutcomeFile(directory / "supervisor.journal")
         self._probes: set[asyncio.Task[None]] = set()
         self._journal_lengths: dict[Path, int] = {}
         self.failovers: list[Failover] = []

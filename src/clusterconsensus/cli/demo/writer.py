@@ -46,7 +46,7 @@ class TransferOutcome(StrEnum):
     REFUSED = "refused"
 
 
-class Journal:
+class OutcomeFile:
     """A writer's record of outcomes, with one unbuffered line per transfer."""
 
     def __init__(self, path: Path) -> None:
@@ -80,7 +80,7 @@ class Lane:
     """
 
     def __init__(
-        self, name: str, seed: int, ports: Sequence[int], home: int, journal: Journal
+        self, name: str, seed: int, ports: Sequence[int], home: int, journal: OutcomeFile
     ) -> None:
         self._name = name
         self._seed = seed
@@ -117,7 +117,7 @@ class Lane:
         try:
             async with asyncio.timeout(PATIENCE_SECONDS):
                 answer = await connection.ask(DoTransfer(transfer))
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             self._move_on()
             return TransferOutcome.UNKNOWN
         if isinstance(answer, Done):
@@ -135,7 +135,7 @@ class Lane:
             try:
                 async with asyncio.timeout(PATIENCE_SECONDS):
                     self._connection = await Connection.open(self._ports[self.at])
-            except (OSError, TimeoutError):
+            except OSError, TimeoutError:
                 self._move_on()
         return self._connection
 
@@ -156,7 +156,7 @@ class Lane:
 async def _run(order: WriterArguments) -> None:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-    journal = Journal(Path(order.journal))
+    journal = OutcomeFile(Path(order.journal))
     with contextlib.closing(journal):
         async with asyncio.TaskGroup() as lanes:
             for number in range(order.lanes):

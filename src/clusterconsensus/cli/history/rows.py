@@ -14,7 +14,7 @@ MAX_SHOWN_CHANGES = 20
 """The most paths that the text of one call lists. JSON has all."""
 
 
-class Call(msgspec.Struct):
+class RecordedCall(msgspec.Struct):
     """A call that took effect. Without the code, it has neither a result nor an exception."""
 
     caller: str
@@ -27,7 +27,7 @@ class Call(msgspec.Struct):
     changes: list[Difference] = []
 
 
-def call_text(seq: int, time: str, call: Call) -> str:
+def call_text(seq: int, time: str, call: RecordedCall) -> str:
     """Return a line for a call, and one for each value that it has changed."""
     named = [f"{name}={shown(value)}" for name, value in call.named.items()]
     text = f"{call.method}({', '.join([*map(shown, call.arguments), *named])})"
@@ -65,7 +65,7 @@ def _change_text(change: Difference) -> str:
     return f"{change.path}: {shown(change.old)} became {shown(change.new)}"
 
 
-def call_json(seq: int, time: str, call: Call) -> str:
+def call_json(seq: int, time: str, call: RecordedCall) -> str:
     """Return a line with a JSON object, which omits whatever is absent."""
     row: dict[str, Any] = {
         "entry": seq,

@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 
@@ -17,9 +17,7 @@ from clusterconsensus.codec.kinds import MAPPINGS, SEQUENCES, SETS
 from clusterconsensus.codec.records import field_names, is_model
 from clusterconsensus.machine.base import Machine, attributes_of
 
-Plain: TypeAlias = (
-    "bool | int | float | str | bytes | list[Plain] | dict[str, Plain] | Absent | None"
-)
+type Plain = "bool | int | float | str | bytes | list[Plain] | dict[str, Plain] | Absent | None"
 
 MAX_INTEGER_BITS = 2_000
 """A larger integer becomes hexadecimal text, because Python may refuse to print it in decimal."""
@@ -146,7 +144,7 @@ def _plain_scalar(value: object) -> Plain:
         return plain(reveal())
     try:
         return plain(msgspec.json.decode(msgspec.json.encode(value)))  # such as a date
-    except (TypeError, ValueError, msgspec.MsgspecError):
+    except TypeError, ValueError, msgspec.MsgspecError:
         has_text = str(value) != object.__repr__(value)
         return str(value) if has_text else plain(getattr(value, "__dict__", {}))
 

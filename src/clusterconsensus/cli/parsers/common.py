@@ -2,12 +2,12 @@
 
 import argparse
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 from clusterconsensus.command_line.values import argument, path
 from clusterconsensus.util import variables
 
-Commands: TypeAlias = "argparse._SubParsersAction[Any]"
+type Commands = "argparse._SubParsersAction[Any]"
 
 _FROM_VARIABLE = "\0"
 """A default that no command line can contain. argparse converts it only if it is needed."""

@@ -6,7 +6,7 @@ The logged calls do not suffice: a new timer has none, and those of a delayed on
 import os
 
 from clusterconsensus.cli.replay import messages
-from clusterconsensus.cli.replay.messages import Applied, Call, Loaded, Work
+from clusterconsensus.cli.replay.messages import Applied, AppliedCall, Loaded, Work
 from clusterconsensus.cli.replay.pair import Pair
 from clusterconsensus.cli.replay.process import Process, ask_all
 from clusterconsensus.cli.replay.report import Report
@@ -57,11 +57,11 @@ class DueCalls:
         if os.path.exists(path) and not any(ask_all(processes, messages.Install(path), str)):
             self.try_state(seq, _work(self._current, self._new))
 
-    def _call(self, process: Process, due: dict[str, float], version: int) -> list[Call]:
+    def _call(self, process: Process, due: dict[str, float], version: int) -> list[AppliedCall]:
         """Return the calls that have found work, and restore the state."""
         if process.ask(messages.Save(self._path), str):
             return []
-        calls: list[Call] = []
+        calls: list[AppliedCall] = []
         for name in sorted(due, key=due.__getitem__):  # a timer may rely on an earlier one
             request = messages.CallTimer(name, due[name] + LATENESS_SECONDS, version)
             calls += _call_until_progress(process, request)
@@ -69,7 +69,7 @@ class DueCalls:
         return [call for call in calls if call.has_found_work]
 
 
-def _call_until_progress(process: Process, request: messages.CallTimer) -> list[Call]:
+def _call_until_progress(process: Process, request: messages.CallTimer) -> list[AppliedCall]:
     """Repeat a call that shows no progress for as long as a master would. Return the last one."""
     for _ in range(TRUSTED_CALLS + 1):
         calls = process.ask(request, Applied).calls

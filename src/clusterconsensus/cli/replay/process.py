@@ -7,14 +7,12 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection, Pipe
-from typing import IO, TypeVar
+from typing import IO
 
 import msgspec
 
 from clusterconsensus.cli.replay import messages
 from clusterconsensus.errors import SettingsError
-
-T = TypeVar("T")
 
 POLL_SECONDS = 0.2
 EXIT_SECONDS = 2.0
@@ -45,7 +43,7 @@ class Process:
         with contextlib.suppress(ConnectionError):
             self._connection.send_bytes(msgspec.msgpack.encode(request))
 
-    def receive(self, kind: type[T]) -> T:
+    def receive[T](self, kind: type[T]) -> T:
         """Wait for the next response.
 
         Raises:
@@ -56,10 +54,10 @@ class Process:
             while not self._connection.poll(POLL_SECONDS):
                 self._on_wait()
             return msgspec.msgpack.decode(self._connection.recv_bytes(), type=kind)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise self._ended() from None
 
-    def ask(self, request: messages.Request, kind: type[T]) -> T:
+    def ask[T](self, request: messages.Request, kind: type[T]) -> T:
         """Send a request, and wait for its response."""
         self.send(request)
         return self.receive(kind)
@@ -86,7 +84,7 @@ class Process:
         )
 
 
-def ask_all(processes: Sequence[Process], request: messages.Request, kind: type[T]) -> list[T]:
+def ask_all[T](processes: Sequence[Process], request: messages.Request, kind: type[T]) -> list[T]:
     """Return the responses of processes, which work in parallel."""
     for process in processes:
         process.send(request)

@@ -7,7 +7,7 @@ use if it has work on the latest state, or if callers can still give it some.
 from collections.abc import Collection
 
 from clusterconsensus.cli.replay import messages
-from clusterconsensus.cli.replay.messages import Applied, Call, Duty, Work
+from clusterconsensus.cli.replay.messages import Applied, AppliedCall, Duty, Work
 from clusterconsensus.cli.replay.process import Process
 from clusterconsensus.cli.replay.report import Difference
 from clusterconsensus.cli.replay.stops import Stop
@@ -30,11 +30,11 @@ class Removal:
         self._version = version
         self._removed_methods = removed_methods
         self._items = 0
-        self._causes: dict[str, Call] = {}
+        self._causes: dict[str, AppliedCall] = {}
         """By method, the last call that has added work."""
         self._quiet_methods: set[str] = set()
         """The methods that have succeeded since then without leaving any work."""
-        self._suspects: dict[str, Call] = {}
+        self._suspects: dict[str, AppliedCall] = {}
         """By method, a call whose effect was hidden, because there was work already."""
 
     def follow(self, stop: Stop, work: Work | None) -> Difference | None:

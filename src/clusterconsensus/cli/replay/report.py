@@ -2,7 +2,7 @@
 
 import msgspec
 
-from clusterconsensus.cli.replay.messages import Call
+from clusterconsensus.cli.replay.messages import AppliedCall
 
 MAX_LISTED_CALLS = 20
 
@@ -73,7 +73,7 @@ class Report(msgspec.Struct):
     idle: list[str] = []
     """The methods of timers and outboxes whose bodies never ran with the newest version."""
 
-    def add_raising(self, call: Call, *, is_repeated: bool) -> None:
+    def add_raising(self, call: AppliedCall, *, is_repeated: bool) -> None:
         """Count a call that newly raises, and list it if it is repeated or among the first."""
         self.newly_raising_count += 1
         if is_repeated or len(self.newly_raising) < MAX_LISTED_CALLS:

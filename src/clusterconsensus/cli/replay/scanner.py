@@ -8,7 +8,7 @@ from collections import Counter
 from typing import Protocol
 
 from clusterconsensus.cli.replay import messages
-from clusterconsensus.cli.replay.messages import Applied, Call
+from clusterconsensus.cli.replay.messages import Applied, AppliedCall
 from clusterconsensus.cli.replay.pair import Pair
 from clusterconsensus.cli.replay.process import MAX_CALLS
 from clusterconsensus.cli.replay.report import RESULT, SAVED_STATE, Difference
@@ -19,8 +19,10 @@ from clusterconsensus.cli.replay.states import Pace, States
 class SkipRules(Protocol):
     """Decides which differences do not count. ``Skips`` describes the methods."""
 
-    def skips(self, position: int, before: Call, after: Call, found: Difference | None) -> bool: ...
-    def excuses(self, call: Call, found: Difference) -> bool: ...
+    def skips(
+        self, position: int, before: AppliedCall, after: AppliedCall, found: Difference | None
+    ) -> bool: ...
+    def excuses(self, call: AppliedCall, found: Difference) -> bool: ...
     def after_comparison(self, states: States, *, has_skipped: bool) -> None: ...
     def resume(self, states: States) -> None: ...
 
@@ -29,7 +31,7 @@ class Scanner:
     """The search in one source, over all of its passes."""
 
     def __init__(self, source: Source, rules: SkipRules) -> None:
-        self.previous_fatal: Call | None = None
+        self.previous_fatal: AppliedCall | None = None
         """The call at which a member with the previous code would stop."""
         self.obstacle: Difference | None = None
         """The fault that has kept one of the versions from beginning or continuing the pass."""
@@ -97,7 +99,7 @@ class Scanner:
             self._equal_position = position.calls
         return None
 
-    def _advance_to(self, pair: Pair, target: int) -> tuple[Call | None, Difference | None]:
+    def _advance_to(self, pair: Pair, target: int) -> tuple[AppliedCall | None, Difference | None]:
         """Apply calls until their outcomes differ. Return the last call, and that difference."""
         position = pair.position
         last = None
@@ -122,7 +124,7 @@ class Scanner:
                 break
         return last, None
 
-    def _compare_after(self, states: States, call: Call, count: int) -> Difference | None:
+    def _compare_after(self, states: States, call: AppliedCall, count: int) -> Difference | None:
         """Compare the states after ``count`` calls, of which ``call`` is the last."""
         self.comparisons += 1
         # After several calls, a further pass will name the value.

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from clusterconsensus.cli.replay.messages import Call
+from clusterconsensus.cli.replay.messages import AppliedCall
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine.base import method_of
 from clusterconsensus.machine.fields import record_fields, types_in
@@ -14,7 +14,9 @@ from clusterconsensus.machine.methods.method import Method, Signature, decode_si
 from clusterconsensus.machine.methods.signatures import logged_with
 
 
-def compare_signature(call: Call, machine: Any, change: object, signatures: bytes) -> Call:
+def compare_signature(
+    call: AppliedCall, machine: Any, change: object, signatures: bytes
+) -> AppliedCall:
     """Return a call of a ``Machine``, marked with how its logged signature differs."""
     try:
         method = method_of(type(machine), call.method)

@@ -15,7 +15,7 @@ These rules are frozen: see "Decisions" in CONTRIBUTING.md.
 
 from collections.abc import Collection
 
-from clusterconsensus.cli.replay.messages import Call
+from clusterconsensus.cli.replay.messages import AppliedCall
 from clusterconsensus.cli.replay.report import Difference
 from clusterconsensus.cli.replay.states import States
 
@@ -44,7 +44,9 @@ class Skips:
         """The first skipped call of each method."""
         return "; ".join(self._causes.values())
 
-    def skips(self, position: int, before: Call, after: Call, found: Difference | None) -> bool:
+    def skips(
+        self, position: int, before: AppliedCall, after: AppliedCall, found: Difference | None
+    ) -> bool:
         """Note a call's outcome with each version, and return whether the call is skipped.
 
         ``found`` is the difference between the two outcomes.
@@ -70,7 +72,7 @@ class Skips:
         self._add(after.method, found)
         return True
 
-    def excuses(self, call: Call, found: Difference) -> bool:
+    def excuses(self, call: AppliedCall, found: Difference) -> bool:
         """Return whether a skipped call may have made the states differ after ``call``."""
         if self._may_differ:
             self._add(call.method, found)
@@ -101,11 +103,13 @@ class Skips:
 class NoSkips:
     """The rules for calls that a member replays: every difference counts."""
 
-    def skips(self, position: int, before: Call, after: Call, found: Difference | None) -> bool:
+    def skips(
+        self, position: int, before: AppliedCall, after: AppliedCall, found: Difference | None
+    ) -> bool:
         """Skip no call."""
         return False
 
-    def excuses(self, call: Call, found: Difference) -> bool:
+    def excuses(self, call: AppliedCall, found: Difference) -> bool:
         """Excuse no difference."""
         return False
 

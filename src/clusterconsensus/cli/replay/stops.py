@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from clusterconsensus.cli.replay import messages
-from clusterconsensus.cli.replay.messages import Call
+from clusterconsensus.cli.replay.messages import AppliedCall
 from clusterconsensus.cli.replay.pair import Pair
 from clusterconsensus.cli.replay.process import MAX_CALLS, ask_all
 from clusterconsensus.cli.replay.source import Source
@@ -22,7 +22,7 @@ class Stop:
     seq: int
     call: str
     """The text of the call that has led to the state, if any."""
-    calls: dict[str, Call]
+    calls: dict[str, AppliedCall]
     """By method, the previous code's last call since the previous stop."""
     is_comparable: bool
     """Whether the deploy may meet such a state. It meets none from before an earlier deploy."""
@@ -48,10 +48,10 @@ def stops(pair: Pair, source: Source, latest_path: str = "") -> Iterator[Stop]:
     yield Stop(source.last_seq, "", {}, is_joined, is_latest=True)
 
 
-def _advance(pair: Pair, count: int) -> tuple[Call | None, dict[str, Call], bool]:
+def _advance(pair: Pair, count: int) -> tuple[AppliedCall | None, dict[str, AppliedCall], bool]:
     """Return the last call, that of each method, and whether the current code has refused any."""
     last = None
-    calls: dict[str, Call] = {}
+    calls: dict[str, AppliedCall] = {}
     has_refused = False
     while count:
         previous, current = pair.advance(min(count, MAX_CALLS))

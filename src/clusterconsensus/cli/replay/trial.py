@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from clusterconsensus.cli.replay import messages
-from clusterconsensus.cli.replay.messages import Applied, Call, Mode
+from clusterconsensus.cli.replay.messages import Applied, AppliedCall, Mode
 from clusterconsensus.cli.replay.pair import Edit, Pair, Position, new_pass
 from clusterconsensus.cli.replay.process import MAX_CALLS, Process, ask_all, started
 from clusterconsensus.cli.replay.report import RESULT, Difference, Report
@@ -125,7 +125,7 @@ class Trial:
                         return found
                 unchecked = 0
 
-    def _check(self, call: Call | None) -> Difference | None:
+    def _check(self, call: AppliedCall | None) -> Difference | None:
         """Check the states after a call, or at the end."""
         found = self._versions.unsavable() or self._members.difference()
         if found is None:

@@ -27,7 +27,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -58,9 +58,6 @@ MARGIN_SECONDS = 1.0
 LEAST_DEATHS = 3
 """The queue needs this many deaths to tell a task that causes them from its neighbours."""
 
-ValueT = TypeVar("ValueT")
-TaskT = TypeVar("TaskT")
-"""A framework's object for a task that this process can run."""
 
 finished_logger = logging.getLogger("clusterconsensus.jobs.finished")
 
@@ -87,7 +84,7 @@ class Limits(msgspec.Struct):
 
 
 @dataclass
-class TaskTry(Generic[TaskT]):
+class TaskTry[TaskT]:
     """One try of a task. ``task`` is what ``Execution.resolve`` has returned."""
 
     record: Record
@@ -118,7 +115,7 @@ class _Limit(NamedTuple):
     stops: bool
 
 
-class Execution(ABC, Generic[TaskT]):
+class Execution[TaskT](ABC):
     """The steps that change records. A subclass connects them to the functions of a framework."""
 
     logger: ClassVar[logging.Logger]
@@ -218,7 +215,7 @@ class Execution(ABC, Generic[TaskT]):
         starts: list[Start] = []
         try:
             run = await self._while_held(entry, lambda: self._start(entry, starts))
-        except (ConsensusError, asyncio.CancelledError):
+        except ConsensusError, asyncio.CancelledError:
             if not entry.held:
                 with contextlib.suppress(ConsensusError):  # the store is closed
                     await take_back_soon(self.records, entry, starts)
@@ -467,7 +464,7 @@ class Execution(ABC, Generic[TaskT]):
             try:
                 if await self._end(outcome, run.revision, run.entry, run.task):
                     return outcome
-            except (QuotaExceededError, InvalidChangeError):
+            except QuotaExceededError, InvalidChangeError:
                 if len(forms) == 1:
                     raise
                 del forms[0]
@@ -503,7 +500,7 @@ class Execution(ABC, Generic[TaskT]):
         with contextlib.suppress(ConsensusError):
             await self.records.close(record.queue_name, record.id)
 
-    async def _while_held(
+    async def _while_held[ValueT](
         self, entry: Entry[Ticket], step: Callable[[], Work[ValueT]], note: str = ""
     ) -> ValueT:
         """Repeat a step while the store is unavailable or full, as long as the entry is held.

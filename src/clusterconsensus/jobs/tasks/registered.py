@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from clusterconsensus.codec.kinds import SIMPLE
 from clusterconsensus.codec.unset import unset_within
 from clusterconsensus.jobs import functions
-from clusterconsensus.jobs.runner import OwnLimits, Plan, Registration
+from clusterconsensus.jobs.runner import JobPlan, OwnLimits, Registration
 from clusterconsensus.jobs.running_job import logger
 from clusterconsensus.jobs.tasks.execution import Execution, Limits, TaskTry
 from clusterconsensus.jobs.tasks.records import MAX_UNSET_BYTES, Records
@@ -100,7 +100,7 @@ class Tasks:
 
     def __init__(
         self,
-        plan: Plan,
+        plan: JobPlan,
         store_of: Callable[[], Any],
         context_of: Callable[[], functions.JobContext | None],
     ) -> None:

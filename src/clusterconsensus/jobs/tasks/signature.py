@@ -78,7 +78,8 @@ class Signature:
         """
         if not self._takes_records:
             return None
-        arguments = self._bind(args, kwargs).arguments.items()
+        is_by_name = not args and kwargs.keys() <= self._keywords  # so it needs no binding
+        arguments = (kwargs if is_by_name else self._bind(args, kwargs).arguments).items()
         return [
             key for name, data in arguments for key in self._conversions[name].dropped_keys(data)
         ]
@@ -94,6 +95,11 @@ class Signature:
                 f"an argument of task {self._name!r} has a field that this worker's class lacks: "
                 f"{names:.200}"
             )
+
+    @cached_property
+    def _keywords(self) -> set[str]:
+        kinds = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+        return {name for name, each in self._signature.parameters.items() if each.kind in kinds}
 
     @cached_property
     def _takes_records(self) -> bool:

@@ -7,18 +7,17 @@ awaits the call. In a thread it blocks, so the coroutine never suspends, and ``d
 import asyncio
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.store.base_store import BaseStore
 from clusterconsensus.sync.wrapper import BlockingWrapper, StoreLoop
 from clusterconsensus.util.affinity import is_in_event_loop
 
-ValueT = TypeVar("ValueT")
-Work = Coroutine[Any, Any, ValueT]
+type Work[ValueT] = Coroutine[Any, Any, ValueT]
 
 
-def drive(work: Work[ValueT]) -> ValueT:
+def drive[ValueT](work: Work[ValueT]) -> ValueT:
     """Run a coroutine that never suspends, and return its result."""
     try:
         work.send(None)
@@ -27,7 +26,7 @@ def drive(work: Work[ValueT]) -> ValueT:
     raise RuntimeError("a task's step was suspended outside an event loop")
 
 
-async def _collect_error(call: Work[ValueT], errors: list[Exception]) -> ValueT | None:
+async def _collect_error[ValueT](call: Work[ValueT], errors: list[Exception]) -> ValueT | None:
     """Await a call without raising, because error trackers report each task that raises."""
     try:
         return await call
@@ -45,7 +44,7 @@ class StoreCalls:
         self.is_blocking = isinstance(store, BlockingWrapper)
         self._loop = loop
 
-    async def done(self, call: Work[ValueT]) -> ValueT:
+    async def done[ValueT](self, call: Work[ValueT]) -> ValueT:
         """Return the result of a call of the store, or of one of its recipes."""
         if self.is_blocking:
             return cast(ValueT, call)  # a blocking store has already returned the result
@@ -60,7 +59,7 @@ class StoreCalls:
             raise errors.pop()
         return cast(ValueT, result)
 
-    async def in_loop(self, work: Callable[[BaseStore], Work[ValueT]]) -> ValueT:
+    async def in_loop[ValueT](self, work: Callable[[BaseStore], Work[ValueT]]) -> ValueT:
         """Call a coroutine function with the async store, in the event loop of that store."""
         store: Any = self.store
         if self.is_blocking:

@@ -25,7 +25,7 @@ from functools import partial
 from typing import Any
 
 from clusterconsensus.jobs import Jobs
-from clusterconsensus.jobs.runner import Runner
+from clusterconsensus.jobs.runner import JobRunner
 from clusterconsensus.jobs.worker import pool_child, reloading, threads_child
 from clusterconsensus.jobs.worker.pool_child import PoolConnection
 from clusterconsensus.jobs.worker.reloading import Reloader
@@ -66,7 +66,7 @@ _GEVENT_REMEDY = "skip patch_all() in the worker, or call patch_all(thread=False
 _log = logging.getLogger("clusterconsensus.jobs")
 
 
-ParentConnection = PoolConnection | ThreadsConnection
+type ParentConnection = PoolConnection | ThreadsConnection
 
 
 class OptionError(Exception):
@@ -352,7 +352,7 @@ class _Worker:
         self._start_exit_deadline(0)
         self._interrupt()
 
-    def _runners(self) -> list[Runner]:
+    def _runners(self) -> list[JobRunner]:
         runners = (jobs.internals.runner for jobs in (self._jobs, *self._later_jobs))
         return [each for each in runners if each is not None]
 

@@ -100,7 +100,7 @@ def _columns_of(dicts: list[dict[str, Any]], names: Collection[str]) -> dict[str
 
 
 def _differing(old: list[Any], new: Iterable[Any]) -> Iterable[int]:
-    return compress(range(len(old)), map(is_not, old, new))
+    return compress(range(len(old)), map(is_not, old, new, strict=False))
 
 
 def _restore_dicts(
@@ -110,7 +110,10 @@ def _restore_dicts(
     changed: Iterable[int] = range(len(records))
     if (current := _columns_of(dicts, columns)) is not None:
         replaced = _differing(dicts, map(_get_dict, records))
-        changed = {*replaced, *_joined(map(_differing, columns.values(), current.values()))}
+        changed = {
+            *replaced,
+            *_joined(map(_differing, columns.values(), current.values(), strict=False)),
+        }
     for index in changed:
         content = {name: column[index] for name, column in columns.items()}
         restore_attributes(records[index], (dicts[index], content))

@@ -1,90 +1,94 @@
 """Decides which of the public methods that a call uses get a savepoint.
 
 Savepoints are expensive, and few calls need one. So the first attempt of a call has none. If an
-inner call raises, and a method may have caught that, the whole call is undone. It is then repeated
-with a savepoint for each inner call that has failed. If others fail then, the third and last
-attempt gives a savepoint to all. So does the only attempt of a call that could not be repeated.
+inner call raises, a method may catch that, so the whole call is undone. It is then repeated with a
+savepoint for each inner call that has failed. If others fail then, the next attempt gives a
+savepoint to all. So does the only attempt of a call that could not be repeated. For further
+attempts, see ``loops``.
 """
 
 import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache
-from types import CodeType, FunctionType, TracebackType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from clusterconsensus.machine.atomic.journal import Journal
 from clusterconsensus.machine.atomic.layouts import Layouts
-from clusterconsensus.machine.atomic.loops import FirstKeys
+from clusterconsensus.machine.atomic.loops import Failure
+from clusterconsensus.machine.atomic.undo_log import UndoLog
 
 EVERY_CALL = range(2**62)
-_STEPS_TO_INNER_CALL = 4
-"""The length of a traceback from ``Call.run``, through a method and a wrapper, to ``run_inner``."""
 
 
 class InnerCalls:
-    """The inner calls of one attempt, which are numbered from 1."""
+    """The inner calls of one call. Each attempt numbers them from 1."""
 
     __slots__ = (
-        *("count", "failed", "first_error", "first_keys", "first_traceback"),
-        *("has_loop", "has_lost_position", "protected"),
+        *("count", "earlier_iterators", "failed", "given_count", "has_changed_keys"),
+        *("is_repeatable", "protected", "repeated_count", "savepoint_count"),
+        *("skipped", "succeeded"),
     )
 
-    def __init__(self, protected: Collection[int] = ()) -> None:
-        self.protected = protected
+    def __init__(self, *, is_repeatable: bool = True) -> None:
+        self.is_repeatable = is_repeatable
+        self.protected: Collection[int] = () if is_repeatable else EVERY_CALL
         """The calls that get a savepoint."""
-        self.failed: set[int] = set()
-        """The calls that have raised without one."""
-        self.first_error: Exception | None = None
-        self.first_traceback: TracebackType | None = None
-        """That of ``first_error`` when it left the inner call."""
+        self.succeeded: set[int] = set()
+        """Those among them that need none, since an earlier attempt was the same up to them."""
+        self.skipped: dict[int, Failure] = {}
+        """The calls that raise without running."""
+        self.repeated_count = 0
+        """The number of calls in the attempts that ended for a change of keys."""
+        self.earlier_iterators: list[Any] | None = None
+        """Those that are no loops of this attempt. The first attempt lists none."""
+        self._begin_attempt()
+
+    def _begin_attempt(self) -> None:
         self.count = 0
-        self.has_loop = False
-        """Whether a failed inner call has stopped a loop, in this attempt or an earlier one."""
-        self.first_keys: FirstKeys | None = None
-        self.has_lost_position = False
-        """Whether that loop may have skipped items, so that the call must fail."""
+        self.savepoint_count = 0
+        self.failed: set[int] = set()
+        """The calls that have raised without a savepoint."""
+        self.has_changed_keys = False
+        """Whether an undone call has changed keys during a loop, which has lost its position."""
+        self.given_count = 0
+        """How many of the values that the call has put into tables were saved since."""
 
-    def may_have_caught(self, function: Callable[..., Any], error: BaseException) -> bool:
-        """Return whether a method that has raised may have seen half a call, or skipped items."""
-        if not (self.failed or self.has_lost_position) or isinstance(error, MemoryError):
-            return False
-        if error is self.first_error:  # a handler may have looked at the state, and raised again
-            traceback = error.__traceback__
-            for _ in range(_STEPS_TO_INNER_CALL):
-                traceback = traceback and traceback.tb_next
-            has_passed_helper = traceback is not self.first_traceback
-            return has_passed_helper or bool(function.__code__.co_exceptiontable)
-        return isinstance(error, Exception)
+    @property
+    def needs_repetition(self) -> bool:
+        """Whether a method may have seen half a call, or skipped items."""
+        return bool(self.failed) or self.has_changed_keys
 
-    def next_attempt(self, saved: Iterable[Any]) -> InnerCalls:
-        """Return the inner calls of the attempt that follows a failure, given what it has saved."""
-        following = InnerCalls(EVERY_CALL if self.protected else self.failed)
-        if self.has_loop:
-            following.has_loop = True
-            following.first_keys = FirstKeys(saved)
-        return following
+    def next_attempt(self) -> None:
+        """Prepare the attempt that follows an abandoned one."""
+        if self.failed:
+            self.protected = EVERY_CALL if self.protected else self.failed
+            self.succeeded.clear()
+        self._begin_attempt()
 
 
-def saved_arguments(machine: object, values: Iterable[Any], layouts: Layouts) -> Journal | None:
-    """Return a journal that restores a call's arguments, or None if that is impossible."""
-    journal = Journal(layouts)
-    journal.seen[id(machine)] = machine
+def saved_arguments(machine: object, values: Iterable[Any], layouts: Layouts) -> UndoLog | None:
+    """Return an undo log that restores a call's arguments, or None if that is impossible."""
+    undo_log = UndoLog(layouts)
+    undo_log.seen[id(machine)] = machine
     try:
         for value in values:
             if callable(value):
                 return None
-            journal.save(value, "")
+            undo_log.save(value, "")
     except TypeError:  # such as an iterator in a unit test
         return None
-    return journal
+    return undo_log
 
 
 @lru_cache(maxsize=4096)
 def names_a_method(owner: type, function: Callable[..., Any]) -> bool:
-    """Return whether a method seems to call others. A wrong result only costs time."""
+    """Return whether a method seems to call others. If not, it will not be repeated."""
     names = set(_names_in(_code_of(function)))
     members = (vars(base).get(name) for base in owner.__mro__ for name in names)
-    return "getattr" in names or any(type(each) is FunctionType for each in members)
+    if "getattr" in names or any(type(each) is FunctionType for each in members):
+        return True
+    scope = getattr(inspect.unwrap(function), "__globals__", {})
+    return any(type(scope.get(name)) in (FunctionType, ModuleType, dict) for name in names)
 
 
 def _code_of(function: Callable[..., Any]) -> CodeType:

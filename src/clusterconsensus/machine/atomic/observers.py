@@ -1,12 +1,14 @@
 """Shows the objects that calls get hold of to the snapshots and digests that are in progress."""
 
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
 
 class Observer(Protocol):
     """A reader of one machine. None of its methods may raise."""
+
+    def on_call(self) -> None:
+        """Handle a call that is about to run."""
 
     def on_value(self, value: Any, attribute: str) -> None:
         """Handle a value that a call is about to get, or to remove from a table."""
@@ -17,20 +19,14 @@ class Observer(Protocol):
     def on_call_ended(self, values: Mapping[str, Any], stored: Iterable[Any]) -> None:
         """Handle the attributes after a call, and the rows that it has put into tables."""
 
-    def on_query(self, key_id: int, runs: Counter[int]) -> None:
-        """Handle a query that is about to run in the event loop. ``runs`` counts it by its key."""
-
-    def end_probe(self) -> None:
-        """Finish the check of the latest queries, because a call is about to run."""
-
     def spoil(self, reason: str) -> None:
-        """Handle a change that no journal has seen."""
+        """Handle a change that no undo log has seen."""
 
 
 observers_by_machine_id: dict[int, tuple[Observer, ...]] = {}
 
 
 def spoil_readings(machine: object, reason: str) -> None:
-    """Report that a machine is about to change without a journal."""
+    """Report that a machine is about to change without an undo log."""
     for observer in observers_by_machine_id.get(id(machine), ()):
         observer.spoil(reason)

@@ -3,8 +3,6 @@
 A call is ``[method, arguments, named arguments]``. Inside the member that receives it, the
 attachment is a fourth item of the encoded call, and counts towards its size. When the member sends
 a group of calls, their attachments move to the map that is logged with the group (``signatures``).
-
-A *record* is a value with named fields, such as a dataclass.
 """
 
 from collections.abc import Iterable
@@ -19,7 +17,7 @@ from clusterconsensus.machine.fields import record_fields
 
 Step = str | int
 Path = tuple[Step, ...]
-"""The way to a record: the index or name of an argument, and then the steps of ``parts_of``."""
+"""The way to a record: the index or name of an argument, and then the steps of ``steps_into``."""
 
 _THREE_ITEMS = b"\x93"
 _FOUR_ITEMS = b"\x94"
@@ -70,7 +68,7 @@ def call_key(change: object) -> bytes:
     return blake2b(_encode(change), digest_size=8).digest()
 
 
-def parts_of(value: object) -> Iterable[tuple[Step, object]]:
+def steps_into(value: object) -> Iterable[tuple[Step, object]]:
     """Return the values directly inside an argument, each with the ``Path`` step that reaches it.
 
     The step to a field is its key, not its position, so a path stays valid if another version of
@@ -97,6 +95,6 @@ def _step_for(key: object) -> Step:
     """Return a dict's key as a step of a ``Path``, which must be a str or an int."""
     try:
         plain = key if type(key) is str else _decode(encode_value(key))
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         plain = str(key)
     return plain if type(plain) is str or type(plain) is int else repr(plain)

@@ -4,11 +4,8 @@ For example, a client sends ``{"item": "tea"}`` for an ``Order`` whose ``id`` co
 Each member would compute another id, so the member that receives the call writes ``{"item": "tea",
 "id": ...}`` to the replicated log.
 
-A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic. A
-*hook* is code that runs when a record is built, such as a validator. *Plain data* is what a codec
-decodes: dicts, lists and scalars. A value is *given* if it is in the call's plain data. A function
-*varies* if its result can differ between members. ``is_strictly_equal`` compares types and values,
-whereas ``is_loosely_equal`` also takes 1 for 1.0.
+A function *varies* if its result can differ between members. ``is_strictly_equal`` compares types
+and values, whereas ``is_loosely_equal`` also takes 1 for 1.0.
 
 A record cannot tell an added value from one that the caller gave, and may convert, change or refuse
 it. So a value is added only if the record stays exactly as it was without it. The exception is a
@@ -63,7 +60,7 @@ _decode = msgspec.msgpack.Decoder().decode
 
 Data = dict[Any, Any]
 """The plain data of a record."""
-Comparison = Callable[[object, object], bool]
+type Comparison = Callable[[object, object], bool]
 
 
 class _Change(IntEnum):

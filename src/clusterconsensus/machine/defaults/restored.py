@@ -7,11 +7,8 @@ The call is converted as usual, and a value that differs is then replaced. If a 
 may have read that value, the call is converted again with the logged value as a given one. It is
 refused if the hook would notice the difference.
 
-A *record* is a value with named fields, such as a dataclass; a *model* is a record of pydantic. A
-*hook* is code that runs when a record is built, such as a validator. *Plain data* is what a codec
-decodes: dicts, lists and scalars. A value is *given* if it is in the call's plain data. To
-*convert* a call is to build its typed arguments from that data. Two values *resemble* each other if
-they are equal as plain data, apart from added and removed fields.
+To *convert* a call is to build its typed arguments from that data. Two values *resemble* each other
+if they are equal as plain data, apart from added and removed fields.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -25,7 +22,7 @@ import msgspec
 from clusterconsensus.codec.kinds import SIMPLE
 from clusterconsensus.codec.nesting import is_flat
 from clusterconsensus.codec.records import force_setattr, is_model, runs_own_code
-from clusterconsensus.machine.defaults.attachments import Attachment, Path, parts_of, value_of
+from clusterconsensus.machine.defaults.attachments import Attachment, Path, steps_into, value_of
 from clusterconsensus.machine.defaults.logged import logged_defaults_of
 from clusterconsensus.machine.defaults.sameness import is_strictly_equal
 from clusterconsensus.machine.defaults.saved_values import SavedValue, Saver, save
@@ -70,7 +67,7 @@ class _Converted:
             seen.add(id(value))
             if record_fields(type(value)):
                 self.records[path] = value
-            for step, part in reversed(list(parts_of(value))):
+            for step, part in reversed(list(steps_into(value))):
                 if type(part) not in SIMPLE:
                     pending.append(((*path, step), part))
 

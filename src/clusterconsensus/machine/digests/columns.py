@@ -66,7 +66,7 @@ class Column:
 
     def add(self, hashes: list[int]) -> None:
         """Add hashes, in any order. Squares hide that a CRC is linear, which would cancel swaps."""
-        self._total = sum(map(mul, hashes, hashes), self._total or 0)
+        self._total = sum(map(mul, hashes, hashes, strict=True), self._total or 0)
 
     def child(self, source: Source) -> Column:
         """Return the column of an attribute, or of a field of this column's records.

@@ -183,7 +183,9 @@ def _take_apart(
                 others.append((owners, steps, parts))
                 continue
             encoded = _encoded(state, parts)
-            for owner, checksum in zip(owners, map(crc32, encoded, steps), strict=True):
+            for owner, checksum in zip(
+                owners, map(crc32, encoded, steps, strict=False), strict=True
+            ):
                 totals[owner] += checksum * checksum
             yield sum(map(len, encoded)) // BYTES_PER_COST
         yield COLUMN_COST + PART_COST * len(types)
@@ -201,7 +203,7 @@ def _columns(state: StoppedState, objects: list[Any], layouts: set[str]) -> Iter
             yield ids, [step] * len(ids), column_of(name, state.earlier(objects))
         return
     sizes = list(map(len, state.earlier(objects)))
-    owners = chain.from_iterable(map(repeat, ids, sizes))
+    owners = chain.from_iterable(map(repeat, ids, sizes, strict=True))
     parts: Iterator[Any] = chain.from_iterable(map(state.stable, objects))
     steps: Iterator[int] = chain.from_iterable(map(range, sizes))
     if (shape := kind_of(cls).shape) is not Shape.SEQUENCE:

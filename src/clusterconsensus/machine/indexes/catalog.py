@@ -4,10 +4,11 @@ import logging
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import batched, islice
+from itertools import batched, islice, repeat
+from operator import is_
 from typing import Any
 
-from clusterconsensus.machine.atomic.plan import Plan, plan_of
+from clusterconsensus.machine.atomic.plan import AtomicPlan, plan_of
 from clusterconsensus.machine.indexes import blocks, sorting
 from clusterconsensus.machine.indexes.definition import BROKEN, LEFT_OUT, NO_ROW, ties_of
 from clusterconsensus.machine.indexes.entries import Entries
@@ -21,6 +22,9 @@ FEW_ROWS = 200
 """A unit test may change a table without a call. Up to this size, each use builds its indexes
 again. Above it, only another dict or another number of rows is noticed."""
 
+MIN_BULK = 16
+"""The entries of fewer rows are quicker to compute one by one."""
+
 SLOT = "_machine_indexes"
 
 
@@ -29,7 +33,7 @@ class TableIndexes:
 
     __slots__ = ("by_name", "filed", "holders", "is_stale", "rows", "size", "written")
 
-    def __init__(self, plan: Plan, table: str, rows: Mapping[Any, Any]) -> None:
+    def __init__(self, plan: AtomicPlan, table: str, rows: Mapping[Any, Any]) -> None:
         definitions = plan.indexes[table]
         self.rows = rows
         self.size = len(rows)
@@ -51,11 +55,9 @@ class TableIndexes:
             entries.finish()
 
     def _load(self, keys: Sequence[Any], rows: Sequence[Any]) -> None:
-        columns = []
-        ties = ties_of(keys)
-        for entries in self.by_name.values():
-            columns.append(entries.definition.entries_of(keys, rows, ties))
-            entries.load(columns[-1], keys)
+        columns = self._columns_of(keys, rows)
+        for entries, column in zip(self.by_name.values(), columns, strict=True):
+            entries.load(column, keys)
         if self.holders is not None:
             self.holders.link_all(keys, rows)
             packed = map(blocks.pack, zip(*columns, strict=True))
@@ -64,6 +66,17 @@ class TableIndexes:
     def entries_of(self, key: Any, row: Any) -> list[bytes]:
         """Compute the entry of a row in each index."""
         return [each.definition.entry_of(key, row) for each in self.by_name.values()]
+
+    def entries_of_all(self, keys: Sequence[Any], rows: Sequence[Any]) -> Iterator[list[bytes]]:
+        """Iterate over ``entries_of`` for some rows, which is faster if they are many."""
+        if len(keys) < MIN_BULK or any(map(is_, rows, repeat(NO_ROW))):
+            return map(self.entries_of, keys, rows, strict=True)
+        return map(list, zip(*self._columns_of(keys, rows), strict=True))
+
+    def _columns_of(self, keys: Sequence[Any], rows: Sequence[Any]) -> list[list[bytes]]:
+        """Return, for each index, the entries of some rows that exist."""
+        ties = ties_of(keys)
+        return [each.definition.entries_of(keys, rows, ties) for each in self.by_name.values()]
 
     def filed_entries(self, key: Any, row: Any) -> list[bytes]:
         """Return the entries that a row had after the last call."""
@@ -93,13 +106,13 @@ class Catalog:
 
     __slots__ = ("_token", "is_guarded", "is_untracked", "plan", "tables")
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: AtomicPlan) -> None:
         self.plan = plan
         self.tables: dict[str, TableIndexes] = {}
         self.is_guarded = False
         """Whether only calls change the machine, as in a member or a replay."""
         self.is_untracked = False
-        """Whether code is running whose changes no journal sees."""
+        """Whether code is running whose changes no undo log sees."""
         self._token = weakref.ref(_Token())
 
     def current(self, table: str, rows: Mapping[Any, Any]) -> TableIndexes:
@@ -204,7 +217,7 @@ def guard_indexes(machine: object) -> None:
 
 @contextmanager
 def untracked_changes(machine: object) -> Iterator[None]:
-    """Let a block change a machine without a journal. Each lookup in it scans the table."""
+    """Let a block change a machine without an undo log. Each lookup in it scans the table."""
     is_indexed = getattr(type(machine), "__atomic_since__", 0) and plan_of(type(machine)).indexes
     catalog = catalog_of(machine) if is_indexed else None
     if catalog is None or catalog.is_untracked:

@@ -49,7 +49,7 @@ class Definition:
         """Return the entry of a row, ``LEFT_OUT`` or ``BROKEN``."""
         try:
             return LEFT_OUT if row is NO_ROW else self._compute(key, row)
-        except (MemoryError, RecursionError):  # another member might not have them
+        except MemoryError, RecursionError:  # another member might not have them
             raise
         except Exception:
             return BROKEN
@@ -60,7 +60,7 @@ class Definition:
             return LEFT_OUT
         values = (*value, key) if isinstance(value, tuple) else (value, key)
         encoders, mark = _layout_of(*map(type, values))
-        *parts, tie = map(call, encoders, values)
+        *parts, tie = map(call, encoders, values, strict=False)
         if tie == NAN:
             raise TypeError("NaN cannot be a table key, because it does not equal itself")
         mark = mark or mark_of(tuple(map(form_of, values[:-1])), form_of(key))
@@ -74,7 +74,8 @@ class Definition:
         ``ties`` is the result of ``ties_of`` for their keys.
         """
         with suppress(Exception):  # they have several forms, or some have no entry
-            values = keys if self.key is None else list(map(self.key, rows))
+            # ``map`` would take a StopIteration from the key function for the end of the rows.
+            values = keys if self.key is None else [self.key(row) for row in rows]
             has_key = list(map(is_not, values, repeat(None)))
             if ties and all(has_key):
                 return self._uniform_entries(keys, values, ties)
@@ -84,7 +85,7 @@ class Definition:
                 columns = (list(compress(each, has_key)) for each in (keys, values, ties))
                 found = iter(self._uniform_entries(*columns))
                 return [next(found) if each else LEFT_OUT for each in has_key]
-        return list(map(self.entry_of, keys, rows))
+        return list(map(self.entry_of, keys, rows, strict=True))
 
     def _uniform_entries(
         self, keys: Sequence[Any], values: Sequence[Any], ties: Sequence[bytes]

@@ -55,7 +55,7 @@ class Entries:
     def _counting_duplicates(self, parts: Iterator[Part]) -> Iterator[Part]:
         last = b""
         for entries, keys in parts:
-            index_keys = [last, *map(index_key_in, entries, encode_column(keys))]
+            index_keys = [last, *map(index_key_in, entries, encode_column(keys), strict=False)]
             repeats = [one == other for one, other in pairwise(index_keys)]
             self.duplicates += sum(not has_none(entry) for entry in compress(entries, repeats))
             last = index_keys[-1]

@@ -82,7 +82,7 @@ class Forms:
     def _describe(self, path: Path) -> str:
         return _place(path[1:] if self._sizes == {1} else path)
 
-    def parts_of(
+    def key_parts(
         self, values: tuple[object, ...], first: int, *, is_bound: bool
     ) -> tuple[object, ...]:
         """Return the parts of a key that some arguments give, from one position on.

@@ -1,6 +1,6 @@
 """Finds the rows of a table that a call may have changed, by whichever reference it has used.
 
-The journal has seen every object that a call can change. This maps such objects back to rows.
+The undo log has seen every object that a call can change. This maps such objects back to rows.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 from clusterconsensus.codec.annotations import field_types
 from clusterconsensus.codec.kinds import Shape, kind_of
 from clusterconsensus.codec.records import has_frozen_fields
-from clusterconsensus.machine.atomic.journal import reachable
 from clusterconsensus.machine.atomic.layouts import LAYOUTS
 from clusterconsensus.machine.atomic.plan import are_immutable
 from clusterconsensus.machine.atomic.table import Table
+from clusterconsensus.machine.atomic.undo_log import reachable
 from clusterconsensus.util.tracking import acyclic
 
 
@@ -21,7 +21,7 @@ class _Shared(NamedTuple):
     keys: set[Any]
     content: list[int]
     """The ids of what the part referred to after the last call. If it still does, its rows need no
-    look. During a call, the journal keeps those objects, and so their ids."""
+    look. During a call, the undo log keeps those objects, and so their ids."""
 
 
 class Holders:

@@ -139,7 +139,7 @@ class Lookup[K, V, I]:
         call = running_call(machine)
         if call is not None and call.thread == get_ident() and call.indexes is not None:
             table = getattr(machine, name)
-            return table, call.indexes.for_lookup(name, table)
+            return table, call.indexes.for_lookup(self._definition, table)
         owner = owner_by_machine_id.get(id(machine))
         if call is not None or not (owner is None or owner.excludes_calls()):
             raise RuntimeError(
@@ -157,7 +157,7 @@ class _Range:
 
     def __init__(self, entries: Entries, equal: tuple[object, ...]) -> None:
         self._forms = entries.forms
-        parts = self._forms.parts_of(equal, 0, is_bound=False) if equal else ()
+        parts = self._forms.key_parts(equal, 0, is_bound=False) if equal else ()
         self._size = len(parts)
         self._prefix = encode_all(parts)
         self.first = self._prefix
@@ -171,7 +171,7 @@ class _Range:
 
     def position_of(self, bound: object) -> bytes:
         """Return the position of a bound, and leave out the keys that have None or NaN there."""
-        parts = self._forms.parts_of((bound,), self._size, is_bound=True)
+        parts = self._forms.key_parts((bound,), self._size, is_bound=True)
         data = encode_all(parts)
         if not LOWEST <= data < NAN or (len(parts) > 1 and NAN in map(encode, parts)):
             raise TypeError(f"{bound!r:.80} cannot be a bound")

@@ -131,6 +131,6 @@ def _plain(value: Any, done: dict[int, Any]) -> Any:
         parts = kind.parts(value)
         if not LEAVES.issuperset(map(type, parts)):
             plain_parts = [_plain(part, done) for part in parts]
-            if not all(map(is_, plain_parts, parts)):
+            if not all(map(is_, plain_parts, parts, strict=True)):
                 done[id(value)] = kind.rebuild(value, plain_parts)
     return done[id(value)]

@@ -1,26 +1,26 @@
 """Moves the rows that a call changes to their new entries, and enforces the indexes at its end.
 
-Each move adds a step to the call's journal, so an undo moves the rows back.
+The undo of the call moves the rows back. That of an inner call is a change like any other.
 """
 
 import weakref
-from collections.abc import Callable, Iterable, Mapping
-from itertools import chain, compress, islice, repeat
-from operator import ne
+from collections.abc import Callable, Collection, Mapping
+from itertools import chain, islice
 from typing import Any
 
 from clusterconsensus.errors import Refusal
-from clusterconsensus.machine.atomic.journal import OBJECT_COST, Journal
 from clusterconsensus.machine.atomic.table import Pending, Table
+from clusterconsensus.machine.atomic.undo_log import OBJECT_COST, UndoLog
 from clusterconsensus.machine.indexes import blocks
 from clusterconsensus.machine.indexes.catalog import Catalog, TableIndexes, catalog_of
-from clusterconsensus.machine.indexes.definition import BROKEN, NO_ENTRIES, NO_ROW
+from clusterconsensus.machine.indexes.definition import BROKEN, NO_ENTRIES, NO_ROW, Definition
 from clusterconsensus.machine.indexes.entries import Entries
 from clusterconsensus.machine.indexes.holders import mutable_parts
 from clusterconsensus.machine.indexes.rows import Rows
+from clusterconsensus.machine.indexes.watched import WatchedRows
 
 RECHECK_COST = 20
-"""The work of computing one key again, in the unit of the journal."""
+"""The work of computing one key again, in the unit of the undo log."""
 
 type Filing = tuple[Any, list[bytes]]
 """The table's own key object for a row, and the row's entry in each index."""
@@ -35,14 +35,14 @@ class Upkeep:
             noticed. Its indexes refuse nothing, and are built again when they are needed.
     """
 
-    __slots__ = ("_catalog", "_changes", "_journal", "_newest_version", "_values", "_viewed")
+    __slots__ = ("_catalog", "_changes", "_newest_version", "_undo_log", "_values", "_viewed")
 
     def __init__(
-        self, machine: Any, values: dict[str, Any], viewed: tuple[str, ...], journal: Journal
+        self, machine: Any, values: dict[str, Any], viewed: tuple[str, ...], undo_log: UndoLog
     ) -> None:
         self._values = values
         self._viewed = viewed
-        self._journal = journal
+        self._undo_log = undo_log
         self._newest_version: int = machine.__state_version__
         self._catalog = catalog_of(machine)
         self._changes: dict[str, Changes] = {}
@@ -53,7 +53,7 @@ class Upkeep:
     def _changes_of(self, table: str) -> Changes:
         if table not in self._changes:
             indexes = self._catalog.current(table, self._values[table])
-            self._changes[table] = Changes(self._catalog, table, indexes, self._journal)
+            self._changes[table] = Changes(self._catalog, table, indexes, self._undo_log)
         return self._changes[table]
 
     def watch(self, table: str, view: Table, pending: Pending) -> None:
@@ -61,13 +61,14 @@ class Upkeep:
         if table in self._catalog.plan.indexes:
             self._changes_of(table).watch(view, pending)
 
-    def for_lookup(self, table: str, value: Mapping[Any, Any]) -> TableIndexes:
-        """Return the indexes of a table, whose attribute has this value now."""
-        found = self._changes_of(table).for_lookup(value) if table in self._viewed else None
+    def for_lookup(self, index: Definition, value: Mapping[Any, Any]) -> TableIndexes:
+        """Return the indexes of a table that has this value now. Only one is sure to be current."""
+        table = index.table
+        found = self._changes_of(table).for_lookup(value, index) if table in self._viewed else None
         if found is None:
             found = TableIndexes(self._catalog.plan, table, dict(value.items()))
             found.is_stale = True
-            _add_cost(self._journal, table, found.size * len(found.by_name) * RECHECK_COST)
+            _add_cost(self._undo_log, table, found.size * len(found.by_name) * RECHECK_COST)
         return found
 
     def check(self, scope: Mapping[str, Any], version: int) -> None:
@@ -99,21 +100,23 @@ class Changes:
     """One call's changes to the indexes of one table."""
 
     __slots__ = (
-        *("_before", "_catalog", "_filed", "_forms", "_indexes", "_journal", "_known"),
+        *("_before", "_catalog", "_filed", "_forms", "_indexes", "_is_undoable", "_undo_log"),
         *("_noted_count", "_pending", "_replacement", "_seen_count", "_shared"),
         *("_table", "_view", "_watched", "_written"),
     )
 
     def __init__(
-        self, catalog: Catalog, table: str, indexes: TableIndexes, journal: Journal
+        self, catalog: Catalog, table: str, indexes: TableIndexes, undo_log: UndoLog
     ) -> None:
         self._catalog = catalog
         self._table = table
         self._indexes = indexes
-        self._journal = journal
+        self._undo_log = undo_log
         self._pending: Pending | None = None
         self._view: weakref.ref[Table] | None = None
         self._written = indexes.written
+        self._is_undoable = False
+        """Whether the undo log has the step that moves the rows back."""
         self._noted_count = 0
         """How many of the written rows have their entries."""
         self._forms = [each.forms for each in indexes.by_name.values()]
@@ -122,10 +125,7 @@ class Changes:
         """How the rows that the call may have changed were filed before it."""
         self._filed: dict[Any, Filing] = {}
         """How those rows are filed now."""
-        self._watched: dict[Any, Any] = {}
-        """The latest row of each key whose row the call may change in place, now or later."""
-        self._known: list[Any] = []
-        """The keys that the watched rows had at the last lookup."""
+        self._watched = WatchedRows()
         self._shared: dict[int, Any] = {}
         """The shared parts that the call has got hold of, and has not changed yet."""
         self._seen_count = 0
@@ -157,11 +157,11 @@ class Changes:
     # -- moving rows
 
     def _collect(self) -> None:
-        """Watch the rows that contain an object which the journal has seen since the last time."""
+        """Watch the rows that contain an object which the undo log has seen since the last time."""
         holders = self._indexes.holders
         if holders is None:
             return
-        seen = self._journal.seen
+        seen = self._undo_log.seen
         parts = list(islice(reversed(seen), len(seen) - self._seen_count))
         self._seen_count = len(seen)
         keys = list(holders.sole_holders(parts))
@@ -170,43 +170,63 @@ class Changes:
             for number, part in list(self._shared.items()):
                 if changed := holders.holders_if_changed(part):
                     keys += changed
-                    _add_cost(self._journal, self._table, len(changed) * OBJECT_COST)
+                    _add_cost(self._undo_log, self._table, len(changed) * OBJECT_COST)
                     del self._shared[number]
         for key in keys:
-            self._watched[key] = self._row_of(key)
+            self._watch(key)
 
-    def for_lookup(self, value: Any) -> TableIndexes | None:
-        """Return the indexes as they are now, or None if they cannot follow the table."""
+    def _watch(self, key: Any) -> None:
+        if (row := self._row_of(key)) is not NO_ROW:
+            self._watched.watch(key, row)
+
+    def for_lookup(self, value: Any, index: Definition) -> TableIndexes | None:
+        """Return the indexes after updating one, or None if they cannot follow the table."""
         if not self._is_tracked(value):
             return None
         self._collect()
-        self._update(is_final=False)
+        keys = self._newly_written()
+        watched, pending = self._watched, self._pending
+        if watched.rows and index.key is not None:
+            if pending is not None and pending.got:
+                watched.wake(pending.got)
+                pending.got.clear()
+            altered, check_count = watched.altered(index.name, index.key)
+            _add_cost(self._undo_log, self._table, check_count * RECHECK_COST)
+            keys.update(dict.fromkeys(altered))
+            if pending is not None:
+                watched.rest(index.name, pending, self._undo_log)
+        self._update(keys)
         return None if self._indexes.is_stale else self._indexes
 
-    def _update(self, *, is_final: bool) -> None:
-        """Move the rows that were written since the last time, and the watched ones."""
-        indexes = self._indexes
-        keys: dict[Any, object] = {}
+    def _newly_written(self) -> dict[Any, Any]:
+        """Return the keys that were written since the last update, and watch their rows."""
+        keys: dict[Any, None] = {}
         for key, earlier_row in self._written[self._noted_count :]:
             keys[key] = None
             if key not in self._before:
                 self._note(key, earlier_row)
-            if indexes.holders is not None:
-                self._watched[key] = self._row_of(key)
-        if self._watched:
-            keys.update(self._watched if is_final else dict.fromkeys(self._altered()))
+            if self._indexes.holders is not None:
+                self._watch(key)
+        return keys
+
+    def _update(self, keys: Collection[Any]) -> None:
+        """Move some rows to their present entries. They must include the newly written ones."""
         if not keys:
             return
-        earlier: dict[Any, Filing] = {}
-        self._journal.steps.append((self._rewind, earlier, self._noted_count))
+        indexes = self._indexes
+        if not self._is_undoable:
+            self._undo_log.steps.append((Changes._rewind, self, self._before))
+            self._is_undoable = True
         self._noted_count = len(self._written)
         added = self._pending.added if self._pending else {}
+        own_keys = []
         for key in keys:
             if key not in self._before:
                 self._note(key, indexes.rows.get(key, NO_ROW))
-            own_key = _own_key(added, key) if key in added else self._before[key][0]
-            earlier[key] = self._filed[key]
-            self._file(key, (own_key, indexes.entries_of(own_key, self._row_of(key))))
+            own_keys.append(_own_key(added, key) if key in added else self._before[key][0])
+        entries = indexes.entries_of_all(own_keys, [*map(self._row_of, keys)])
+        for key, own_key, new in zip(keys, own_keys, entries, strict=True):
+            self._file(key, (own_key, new))
 
     def _note(self, key: Any, row: Any) -> None:
         """Remember how a row was filed before the call."""
@@ -218,29 +238,13 @@ class Changes:
         if old[1] != new[1] or old[0] is not new[0]:
             self._indexes.move(*old, *new)
             self._filed[key] = new
+            self._watched.moved.append(key)
 
-    def _rewind(self, earlier: dict[Any, Filing], noted_count: int) -> None:
-        """Undo one update. The call may go on, and must then look at the same rows again."""
-        for key, filing in earlier.items():
-            self._file(key, filing)
-        self._noted_count = min(self._noted_count, noted_count)
-        self._known = []
-
-    def _altered(self) -> Iterable[Any]:
-        """Return the watched rows whose keys have changed since the last lookup, as a shortcut."""
-        watched = {key: row for key, row in self._watched.items() if row is not NO_ROW}
-        functions = [key for each in self._indexes.by_name.values() if (key := each.definition.key)]
-        _add_cost(self._journal, self._table, len(watched) * len(functions) * RECHECK_COST)
-        known, self._known = self._known, []
-        try:
-            now = list(
-                zip(watched, *(map(each, watched.values()) for each in functions), strict=True)
-            )
-            altered = list(compress(watched, chain(map(ne, now, known), repeat(True))))
-        except Exception:  # ``entry_of`` deals with it
-            return watched
-        self._known = now
-        return altered
+    def _rewind(self, earlier: dict[Any, Filing]) -> None:
+        """Move the rows back, unless only an inner call is undone."""
+        if self._undo_log.savepoint is None:
+            for key, filing in earlier.items():
+                self._file(key, filing)
 
     # -- the end of the call
 
@@ -251,7 +255,7 @@ class Changes:
         ``value`` is that of the attribute, or None unless the call has assigned or saved it.
         """
         self._collect()
-        self._update(is_final=True)
+        self._update(self._newly_written() | self._watched.rows)
         if not self._is_tracked(value):
             self._check_replacement(value, version)
         elif self._before:
@@ -277,7 +281,7 @@ class Changes:
             value = {key: self._row_of(key) for key in chain(old.rows, pending.added)}
             value = {key: row for key, row in value.items() if row is not NO_ROW}
         new = self._replacement = TableIndexes(self._catalog.plan, self._table, value)
-        self._rewind(self._before, self._noted_count)
+        self._rewind(self._before)
         for number, (name, entries) in enumerate(new.by_name.items()):
             if self._may_refuse(entries, number, version):
                 earlier = {entry for entry, _ in old.by_name[name].blocks.items()}
@@ -321,11 +325,11 @@ class Changes:
         indexes.rows = rows
         indexes.size = len(rows)
         holders = indexes.holders
-        if holders is None or self._replacement or not self._watched:
+        if holders is None or self._replacement or not self._filed:
             return
         indexes.is_stale = True  # in case of a ``MemoryError``
         replaced = (mutable_parts(row) for _, row in self._written if row is not NO_ROW)
-        holders.unlink(self._watched, chain(self._journal.seen, map(id, chain(*replaced))))
+        holders.unlink(self._filed, chain(self._undo_log.seen, map(id, chain(*replaced))))
         for key, entries in self._filed.values():
             if key in rows:
                 holders.link(key, rows[key])
@@ -336,14 +340,14 @@ class Changes:
 
     def close(self) -> None:
         """Release the rows, because a snapshot beside calls gives up on any that is kept."""
-        del self._journal  # its steps refer to this object
+        del self._undo_log  # its steps refer to this object
         if self._written:
             self._indexes.written = []
 
 
-def _add_cost(journal: Journal, table: str, work: int) -> None:
+def _add_cost(undo_log: UndoLog, table: str, work: int) -> None:
     """Count work that grows with the table, so that the method is reported as slow."""
-    journal.costs[table] = journal.costs.get(table, 0) + work
+    undo_log.costs[table] = undo_log.costs.get(table, 0) + work
 
 
 class _Probe:

@@ -19,7 +19,7 @@ from clusterconsensus.machine.snapshots.array_layout import as_array
 from clusterconsensus.machine.snapshots.slots import Record, Slot
 from clusterconsensus.machine.snapshots.writer import WriterSchema
 
-AdaptRecord = Callable[[dict[Any, Any], list[Record], Slot], Any]
+type AdaptRecord = Callable[[dict[Any, Any], list[Record], Slot], Any]
 
 
 class DefaultAdapter(Protocol):

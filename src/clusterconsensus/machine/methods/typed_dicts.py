@@ -8,7 +8,7 @@ from clusterconsensus.codec.annotations import alternatives, annotations_in
 from clusterconsensus.machine.fields import record_fields, record_types_in
 from clusterconsensus.machine.methods.method import Method
 
-Choices = list[Any]
+type Choices = list[Any]
 """The types that a value may have, without unions and aliases."""
 
 

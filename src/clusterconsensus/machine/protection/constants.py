@@ -74,13 +74,15 @@ def _open_parts(value: Any) -> list[Any] | None:
 
 def are_constant(values: Collection[Any]) -> bool:
     """Return whether all values are constant, at C speed. False may also mean too many parts."""
-    budget = len(values) * MAX_PARTS_PER_VALUE
+    budget = 0
     pending = [(values, set(map(type, values)))]
     for parts, kinds in pending:  # the list grows
         for kind in kinds - SCALARS:
             group = parts if len(kinds) == 1 else _of_type(parts, kind)
             if (columns := _columns_of(group, kind)) is None:
                 return False
+            if parts is values:  # scalars add nothing, because they cost the caller little
+                budget += len(group) * MAX_PARTS_PER_VALUE
             budget -= len(group) if kind_of(kind).base is None else sum(map(len, group))
             if budget < 0:
                 return False

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any
 
 from clusterconsensus.codec.kinds import CONTAINERS
-from clusterconsensus.machine.atomic.journal import reachable
+from clusterconsensus.machine.atomic.undo_log import reachable
 
 FREE_OBJECTS = 2_000
 """This many objects may be copied again before the search begins."""

@@ -15,6 +15,7 @@ from clusterconsensus.codec.kinds import IMMUTABLE_CONTAINERS, MUTABLE_CONTAINER
 from clusterconsensus.machine.atomic.layouts import LAYOUTS
 from clusterconsensus.machine.atomic.plan import plan_of
 from clusterconsensus.machine.readings.copies import copy_with
+from clusterconsensus.machine.readings.outside import OutsideObjects
 from clusterconsensus.machine.readings.parts import references_of, without_atoms
 from clusterconsensus.machine.readings.references import Census
 from clusterconsensus.machine.readings.watch import SpoiledError, Watch
@@ -66,7 +67,6 @@ class EarlierState(Watch, StoppedState):
         StoppedState.__init__(self, dict(vars(machine)))
         gated = plan_of(type(machine)).gated
         Watch.__init__(self, machine)
-        self._probes_queries = exposed is not None
         self._copies: dict[int, Any] = {}
         """By id, a copy of each object that a call may have changed, or of a large container."""
         self._taken: dict[int, Any] = {}
@@ -82,6 +82,8 @@ class EarlierState(Watch, StoppedState):
         """Whether the exposed objects have been copied. Any further one spoils the reading."""
         self._loose_ids: set[int] = set()
         """The dicts that have a copy of their own. One may be the ``__dict__`` of a record."""
+        self._outside = OutsideObjects(machine, self._taken)
+        self._watches_outside = exposed is not None
         for name in self.values.keys() - gated:  # a call does not show these
             self.on_value(self.values[name], name)
         for each in exposed or ():
@@ -99,6 +101,7 @@ class EarlierState(Watch, StoppedState):
         for value in self.values.values():  # other references keep their items, so this is quick
             self._copies.pop(id(value), None)
         held = [self.values, self._copies, self._taken, self._listed, self._stored_ids]
+        held.append(self._outside.release())
         self.values, self._copies, self._taken, self._listed = {}, {}, {}, []
         self._stored_ids = set()
         return held
@@ -123,7 +126,7 @@ class EarlierState(Watch, StoppedState):
                 raise SpoiledError(
                     f"the state could not be read ({type(error).__name__})"
                 ) from None
-        self._probes_queries = False  # a later change cannot enter the result
+        self._watches_outside = False  # a later change cannot enter the result
         if self._has_had_calls:
             yield from self._find_exposed()
         self.check()
@@ -156,6 +159,16 @@ class EarlierState(Watch, StoppedState):
 
     # -- Observer
 
+    def on_call(self) -> None:
+        """Keep the objects exposed that the call could get from a variable, and then drop."""
+        try:
+            if self._watches_outside and not self._problem:
+                self._outside.update()
+        except SpoiledError as error:
+            self.spoil(str(error))
+        except Exception as error:
+            self.spoil(f"the class's variables could not be searched ({type(error).__name__})")
+
     def on_table(self, rows: dict[Any, Any], attribute: str) -> None:
         """Copy a table without its rows, unless that was done."""
         if not (self._problem or attribute in self._replaced):
@@ -186,7 +199,7 @@ class EarlierState(Watch, StoppedState):
             if id(each) in self._taken or not LAYOUTS[cls]:
                 continue
             self._charge(each)
-            if self._has_exposed_copies and (getweakrefcount(each) or self._is_loose([each])):
+            if self._has_exposed_copies and self._may_have_changed(each):
                 raise SpoiledError(_EXPOSED)
             if cls in _BUILT_IN or cls in IMMUTABLE_CONTAINERS:
                 copy = self._copies.get(id(each))
@@ -202,6 +215,12 @@ class EarlierState(Watch, StoppedState):
                     self._taken[id(vars(each))] = vars(each)
             self._copies[id(each)] = copy
             self._taken[id(each)] = each
+
+    def _may_have_changed(self, value: Any) -> bool:
+        """Return whether a call may have got an object without a copy, other than from ``self``."""
+        kept = self._outside.kept
+        is_kept = id(value) in kept or (type(value).__dictoffset__ and id(vars(value)) in kept)
+        return bool(is_kept or getweakrefcount(value) or self._is_loose([value]))
 
     def _is_loose(self, objects: list[Any]) -> bool:
         """Return whether a record without a copy may have been changed through its ``__dict__``."""
@@ -237,7 +256,7 @@ class EarlierState(Watch, StoppedState):
             raise SpoiledError(f"the state {_EXPOSED}")
         if self._copies.keys().isdisjoint(map(id, objects)):
             return objects
-        return list(map(self._copies.get, map(id, objects), objects))
+        return list(map(self._copies.get, map(id, objects), objects, strict=True))
 
     def whole(self, value: Any, kept_ids: Container[int] = ()) -> Any:
         """See ``StoppedState``."""

@@ -2,6 +2,7 @@
 
 import gc
 from itertools import compress, repeat
+from sys import getrefcount
 from typing import Any
 
 from clusterconsensus.codec.kinds import kind_of, mutable_part
@@ -20,6 +21,14 @@ def references_of(owners: list[Any]) -> list[Any]:
             for slot in slots_of(cls):
                 found += map(getattr, records, repeat(slot.__name__), repeat(None))
     return found
+
+
+def counts_of(objects: list[Any]) -> tuple[list[int], int]:
+    """Return the reference counts of objects, and that of one to which only the list refers."""
+    objects.append(object())
+    counts = list(map(getrefcount, objects))
+    objects.pop()
+    return counts, counts.pop()
 
 
 def without_atoms(values: list[Any]) -> list[Any]:

@@ -6,29 +6,29 @@ accounts for. That covers every global variable, cache and thread, without searc
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator, Mapping, Set
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Set
 from itertools import accumulate, chain, compress, repeat
-from sys import getrefcount
 from typing import Any
 from weakref import getweakrefcount
 
 from clusterconsensus.codec.kinds import CONTAINERS, kind_of
 from clusterconsensus.machine.atomic.layouts import LAYOUTS
+from clusterconsensus.machine.atomic.plan import plan_of
 from clusterconsensus.machine.indexes.catalog import SLOT, Catalog, TableIndexes
-from clusterconsensus.machine.readings.parts import can_change, references_of, without_atoms
-from clusterconsensus.machine.readings.query_probe import outer_layers
-from clusterconsensus.machine.readings.watch import Watch
+from clusterconsensus.machine.readings.outside import OutsideObjects
+from clusterconsensus.machine.readings.parts import (
+    can_change,
+    counts_of,
+    references_of,
+    without_atoms,
+)
+from clusterconsensus.machine.readings.watch import SpoiledError, Watch
 from clusterconsensus.util.memory import release_soon
 
 STEP_OBJECTS = 4_000
-
-
-def _counts_of(objects: list[Any]) -> tuple[list[int], int]:
-    """Return the reference counts of objects, and that of one to which only the list refers."""
-    objects.append(object())
-    counts = list(map(getrefcount, objects))
-    objects.pop()
-    return counts, counts.pop()
+MANY_OBJECTS = 20_000
+"""``may_be_exposed`` looks into the next layer of a state only while it has fewer objects."""
+MAX_DEPTH = 6
 
 
 def _sizes_of(objects: list[Any]) -> Iterable[int]:
@@ -46,7 +46,7 @@ def _with_several_references(objects: list[Any], known: Mapping[int, int]) -> li
 
     That of the list does not count, nor do as many as ``known`` has for an object's id.
     """
-    counts, base = _counts_of(objects)
+    counts, base = counts_of(objects)
     return [
         each
         for each, count in zip(objects, counts, strict=True)
@@ -60,11 +60,28 @@ def _indexed_tables(machine: object) -> list[TableIndexes]:
     return [*catalog.tables.values()] if catalog else []
 
 
+def _outer_layers(machine: object) -> list[Collection[Any]]:
+    """Return the attributes, their items, and in a small state the deeper parts."""
+    values = vars(machine)
+    flat = plan_of(type(machine)).flat
+    owners = without_atoms([each for name, each in values.items() if name not in flat])
+    layers: list[Collection[Any]] = [
+        each.values() if type(each) is dict else references_of([each]) for each in owners
+    ]
+    newest = layers
+    for _ in range(MAX_DEPTH):
+        if sum(map(len, layers)) >= MANY_OBJECTS:
+            break
+        newest = [without_atoms(references_of(without_atoms([*chain.from_iterable(newest)])))]
+        layers = layers + newest
+    return [values.values(), *layers]
+
+
 def may_be_exposed(machine: object) -> bool:
     """Return whether an outer object has several references, in one step and without a census."""
     try:
-        objects = [*chain.from_iterable(outer_layers(machine))]
-        counts, base = _counts_of(objects)
+        objects = [*chain.from_iterable(_outer_layers(machine))]
+        counts, base = counts_of(objects)
         objects = [
             *compress(objects, map((base + 1).__lt__, counts)),
             *filter(getweakrefcount, objects),
@@ -138,7 +155,7 @@ class Census:
             yield
 
     def _note_batch(self, batch: list[Any], weight: int, first_met: set[int]) -> None:
-        counts, base = _counts_of(batch)
+        counts, base = counts_of(batch)
         if counts.count(base + weight) == len(counts) and not any(map(getweakrefcount, batch)):
             self._unvisited += batch
             return
@@ -187,7 +204,10 @@ class Survey(Watch):
     def steps(self) -> Generator[None]:
         """Search in short steps. After a failure, ``finish`` raises."""
         try:
+            yield from OutsideObjects(self._machine).steps()  # the reading's search is then quick
             yield from self._search()
+        except SpoiledError as error:
+            self.spoil(str(error))
         except Exception as error:
             self.spoil(f"the state could not be searched ({type(error).__name__})")
 
@@ -236,6 +256,9 @@ class Survey(Watch):
         self._suspects.update((id(each), each) for each in _with_several_references(objects, known))
 
     # -- Observer
+
+    def on_call(self) -> None:
+        """Do nothing: a change before the reading belongs in it."""
 
     def on_value(self, value: Any, attribute: str) -> None:
         """Note a value with the parts that it has before the call."""

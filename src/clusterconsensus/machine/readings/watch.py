@@ -1,20 +1,16 @@
 """The common part of the observers of a machine's calls."""
 
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, Self
 
 from clusterconsensus.codec.kinds import CONTAINERS
 from clusterconsensus.machine.atomic.observers import observers_by_machine_id
-from clusterconsensus.machine.readings.query_probe import QueryProbe
 
 CALL_OBJECTS = 10_000
 """An observer handles this many objects for one call, in about 30 ms. More would block the loop."""
 ITEMS_PER_OBJECT = 25
 """This many items of a container count as one more object."""
-PROBED_RUNS = frozenset(4**power for power in range(20))
-"""Which of a query's runs during snapshots are probed. They become ever rarer."""
 
 
 class SpoiledError(Exception):
@@ -30,8 +26,6 @@ class Watch(ABC):
         self._allowance = CALL_OBJECTS
         self._problem = ""
         """Why a change may have escaped."""
-        self._probes_queries = True
-        self._probe: QueryProbe | None = None
         observers_by_machine_id[id(machine)] = (*observers_by_machine_id.get(id(machine), ()), self)
 
     def __enter__(self) -> Self:
@@ -42,7 +36,6 @@ class Watch(ABC):
 
     def close(self) -> None:
         """Stop observing. Idempotent."""
-        self._probe = None
         observers = observers_by_machine_id.pop(self._machine_id, ())
         if others := tuple(each for each in observers if each is not self):
             observers_by_machine_id[self._machine_id] = others
@@ -53,29 +46,12 @@ class Watch(ABC):
 
     def check(self) -> None:
         """Raise ``SpoiledError`` if a change may have escaped."""
-        self.end_probe()
         if self._problem:
             raise SpoiledError(self._problem)
 
-    def on_query(self, key_id: int, runs: Counter[int]) -> None:
-        """Begin a probe if one is due. It ends later, when the query's result has been copied."""
-        if self._problem or not self._probes_queries:
-            return
-        runs[key_id] += 1
-        if runs[key_id] in PROBED_RUNS and not self._probe:
-            try:
-                self._probe = QueryProbe(self._machine, runs)
-            except Exception as error:
-                self.spoil(f"the state could not be searched ({type(error).__name__})")
-
-    def end_probe(self) -> None:
-        """Spoil the reading if a part of the state was kept since the probe began."""
-        probe, self._probe = self._probe, None
-        try:
-            if probe and probe.has_new_reference():
-                self.spoil("a query has kept a reference to a part of the state")
-        except Exception as error:
-            self.spoil(f"the state could not be searched ({type(error).__name__})")
+    @abstractmethod
+    def on_call(self) -> None:
+        """See ``Observer``."""
 
     def on_value(self, value: Any, attribute: str) -> None:
         """Take a value. A failure only spoils the reading: the call succeeds on other members."""

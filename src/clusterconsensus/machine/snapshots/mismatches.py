@@ -105,7 +105,11 @@ class TolerantDecoder:
             items = zip(keys, (self._value(each, types[1]) for each in plain.values()), strict=True)
             items = dict(items)
         elif cls is tuple and get_args(annotation) and ... not in types:
-            return tuple(map(self._value, plain, types)) if len(plain) == len(types) else None
+            return (
+                tuple(map(self._value, plain, types, strict=True))
+                if len(plain) == len(types)
+                else None
+            )
         else:
             items = [self._value(each, types[0]) for each in plain]
         if kind.shape is Shape.SET:

@@ -41,7 +41,11 @@ def _with_stand_ins(value: Any) -> Any:
     kind = kind_of(type(value))
     before = kind.parts(value)
     after = list(map(_with_stand_ins, before))
-    return _stand_in(value) if all(map(operator.is_, before, after)) else kind.rebuild(value, after)
+    return (
+        _stand_in(value)
+        if all(map(operator.is_, before, after, strict=True))
+        else kind.rebuild(value, after)
+    )
 
 
 def encode_with_stand_ins(value: Any, encode_value: Callable[[Any], bytes]) -> bytes:

@@ -12,7 +12,7 @@ from contextvars import Context
 from copy import deepcopy
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from clusterconsensus.calls import outcomes, refusals
 from clusterconsensus.errors import ApplyError, ConsensusError, InvalidChangeError, OverloadedError
@@ -34,8 +34,6 @@ from clusterconsensus.runtime.status import OutboxStatistics
 from clusterconsensus.util.failed_frames import release_frames
 from clusterconsensus.util.integrations import CacheBackends, reporting_scope
 from clusterconsensus.util.printable import LONGEST_ERROR, printable
-
-AnswerT = TypeVar("AnswerT")
 
 FIRST_PAUSE_SECONDS = 0.2
 MAX_PAUSE_SECONDS = 60.0
@@ -67,7 +65,7 @@ class Member(Protocol):
     def is_master(self) -> bool:
         """Whether this member is master."""
 
-    def read(self, query: Callable[[Any], AnswerT]) -> Awaitable[AnswerT]:
+    def read[AnswerT](self, query: Callable[[Any], AnswerT]) -> Awaitable[AnswerT]:
         """Run a query linearizably."""
 
 
@@ -568,7 +566,7 @@ async def _perform(
     """Call a handler. Any exception is a failure of that item, unless the program is ending."""
     try:
         return await perform(handler, key, item, caches)
-    except (KeyboardInterrupt, GeneratorExit):
+    except KeyboardInterrupt, GeneratorExit:
         raise
     except BaseException as error:
         # A function also gets ``CancelledError`` if it awaits another task that was cancelled.

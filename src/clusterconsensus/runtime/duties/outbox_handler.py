@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextvars import copy_context
 from types import FunctionType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from clusterconsensus.errors import SettingsError
 from clusterconsensus.machine.methods.outboxes import is_outbox_method
@@ -17,15 +17,11 @@ from clusterconsensus.util.annotations import bare_signature
 from clusterconsensus.util.integrations import CacheBackends
 from clusterconsensus.util.signals import reset_in_children_of_context
 
-KeyT = TypeVar("KeyT", contravariant=True)
-ItemT = TypeVar("ItemT", contravariant=True)
-ResultT = TypeVar("ResultT", contravariant=True)
-
 MAX_ITEMS = 1_000
 """The master works on only this many items of an outbox, so that a backlog costs it nothing."""
 
 
-class _Method(Protocol[KeyT, ItemT, ResultT]):
+class _Method[KeyT, ItemT, ResultT](Protocol):
     """A method with ``@outbox``. With a ``Callable``, mypy would accept a function of any types."""
 
     __name__: str
@@ -55,7 +51,7 @@ class OutboxHandler:
     the async ones and abandons the threads, and the next master repeats their items.
     """
 
-    def __init__(
+    def __init__[KeyT, ItemT, ResultT](
         self,
         method: _Method[KeyT, ItemT, ResultT],
         function: Callable[[KeyT, ItemT], Awaitable[ResultT] | ResultT],

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, NoReturn, TypeVar
+from typing import BinaryIO, NoReturn
 
 import msgspec
 
@@ -16,13 +16,11 @@ from clusterconsensus.runtime.sliced_steps import SlicedSteps
 from clusterconsensus.transport.forking import drop_inherited
 from clusterconsensus.util.printable import LONGEST_ERROR, printable
 
-ResultT = TypeVar("ResultT")
-
 MAX_LOGGED = 20
 """The number of log records that one child passes on."""
 
 
-def run(
+def run[ResultT](
     steps: SlicedSteps[ResultT], encode: Callable[[ResultT], Iterable[bytes]], descriptor: int
 ) -> NoReturn:
     """Finish the steps, write the result to a pipe, and exit without any cleanup."""

@@ -4,7 +4,6 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TypeVar
 
 from clusterconsensus.runtime.forks.child import Child, ChildError, Output
 from clusterconsensus.runtime.forks.hazards import fork_hazard
@@ -12,8 +11,6 @@ from clusterconsensus.runtime.forks.reports import Logged
 from clusterconsensus.runtime.logger import MemberLog, duration
 from clusterconsensus.runtime.sliced_steps import SlicedSteps
 from clusterconsensus.runtime.worker import Worker
-
-ResultT = TypeVar("ResultT")
 
 FORK_AFTER_SECONDS = 0.01
 """Work that ends sooner needs no child."""
@@ -56,7 +53,7 @@ class Forker:
         """Whether a child exists."""
         return self._child is not None
 
-    def start(
+    def start[ResultT](
         self,
         steps: SlicedSteps[ResultT],
         encode: Callable[[ResultT], Iterable[bytes]],

@@ -7,7 +7,6 @@ by sessions instead (``submits``, ``client_sessions``).
 import asyncio
 import math
 from abc import ABC, abstractmethod
-from typing import Generic, TypeVar
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.runtime.host import Host
@@ -60,10 +59,7 @@ class AwaitedRequest(PendingRequest):
             self.future.set_exception(error)
 
 
-RequestT = TypeVar("RequestT", bound=PendingRequest)
-
-
-class PendingRequests(ABC, Generic[RequestT]):
+class PendingRequests[RequestT: PendingRequest](ABC):
     """The pending requests of one kind, by request number.
 
     Arguments:

@@ -54,7 +54,7 @@ class SharedFuture:
         self.done = True
         self._wake()
 
-    def __await__(self) -> Generator[SharedFuture, None, None]:
+    def __await__(self) -> Generator[SharedFuture]:
         """Suspend the task until the future is settled, and raise its error if it has one."""
         while not self.done:  # another waiter's cancellation wakes this task too
             self._asyncio_future_blocking = True  # asyncio requires it of a yielded future

@@ -1,4 +1,4 @@
-"""Commits the database of a ``TransactionalState``, with a bookmark that describes it (S8).
+"""Commits the database of a ``TransactionalState``, with a bookmark that describes it.
 
 Before each change, a *mark* replaces the bookmark. Only the member's own commit, between two
 entries, writes a bookmark again. So whatever else commits, the database never holds a bookmark
@@ -11,14 +11,12 @@ latest mark, no finished change has been rolled back.
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from clusterconsensus.calls.outcomes import detail_of
 from clusterconsensus.errors import StateFailedError
 from clusterconsensus.state import Context, State, TransactionalState
 from clusterconsensus.util.printable import LONGEST_ERROR, printable
-
-T = TypeVar("T")
 
 COMMIT_SECONDS = 0.25
 """The interval between commits, and so the work that a member repeats after a crash."""
@@ -33,7 +31,7 @@ READ_BOOKMARK_BYTES_PER_SECOND = 8 * 1024 * 1024
 """The rate at which reads may cause larger bookmarks. Their other commits have only a mark."""
 
 
-def call_state(state: object, name: str, method: Callable[..., T], *arguments: object) -> T:
+def call_state[T](state: object, name: str, method: Callable[..., T], *arguments: object) -> T:
     """Call the state's method ``name``, and raise ``StateFailedError`` if it fails."""
     try:
         return method(*arguments)
@@ -221,7 +219,7 @@ class Committer:
         self.has_changes = False
         self._guarded(call_state, "commit", self._state.commit)
 
-    def _guarded(self, function: Callable[..., T], *arguments: object) -> T:
+    def _guarded[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Call ``function`` with the state, and remember a failure."""
         try:
             return function(self._state, *arguments)

@@ -8,7 +8,7 @@ watches skip more results.
 A waiter gets only results that are at least as recent as the local state when it began to wait. A
 *barrier*, which is a read without a query, raises the errors of the member itself. One precedes
 each wait, which makes its result linearizable. Another follows it if the state has changed since,
-because only a read compares the local copy with the master's (V1).
+because only a read compares the local copy with the master's.
 
 Watches share a query only if their context variables are the same. With a request id, each request
 of a client therefore has new queries. Those have no age by which to order them, so their order is
@@ -25,7 +25,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from contextvars import Context
 from operator import attrgetter
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from clusterconsensus.calls.watch import HOLD_SECONDS, QueryWatch
 from clusterconsensus.runtime.driver import Driver
@@ -42,7 +42,6 @@ from clusterconsensus.runtime.watches.watched_queries import (
 )
 from clusterconsensus.util.in_context import in_context
 
-AnswerT = TypeVar("AnswerT")
 Failures = dict[WatchedQuery, Exception]
 
 MIN_REST_SECONDS = 0.01
@@ -120,7 +119,7 @@ class Watchers:
     def __len__(self) -> int:
         return self._count
 
-    def watch(
+    def watch[AnswerT](
         self,
         function: Callable[..., AnswerT],
         arguments: Sequence[object],
@@ -410,6 +409,6 @@ def nothing(state: object) -> None:
     """Read nothing; the query of a barrier."""
 
 
-def _start(work: Coroutine[None, None, AnswerT], context: Context) -> Task[AnswerT]:
+def _start[AnswerT](work: Coroutine[None, None, AnswerT], context: Context) -> Task[AnswerT]:
     """Start a task without the loop's task factory, which may pass on the caller's user."""
     return Task(work, name="watches", context=context)

@@ -27,7 +27,7 @@ from clusterconsensus.consensus.types import (
 from clusterconsensus.simulation.checkers.durable_log import DurableLog
 from clusterconsensus.simulation.checkers.durable_view import DurableView
 
-Voters = tuple[int, tuple[Incarnation, ...]]
+type Voters = tuple[int, tuple[Incarnation, ...]]
 """The sequence of a configuration, and its voters."""
 
 
@@ -93,7 +93,7 @@ class Observed(Protocol):
 
     @property
     def recovering(self) -> bool:
-        """Whether the disk marks the member as recovering, and so without a vote (W4)."""
+        """Whether the disk marks the member as recovering, and so without a vote."""
         ...
 
 
@@ -117,9 +117,7 @@ class Seen:
         self.stamp_before = 0.0, local.now
         """The values of ``stamp`` and ``stamp_since`` before the current instant."""
         self.held_back = False
-        """Whether the member was holding back changes for a handover after its last iteration
-        (E11).
-        """
+        """Whether the member was holding back changes for a handover after its last iteration."""
         self.base = self.log_base = log.base
         """The base of ``written``, and the last observed base of the core's log."""
         self.written = [
@@ -131,7 +129,7 @@ class Seen:
         self.cuts: list[tuple[int, int]] = []
         """Truncations that may not be durable yet, as write ticket and first removed sequence."""
         self.leaves_recovery = False
-        """Whether the member has requested the write that ends its recovery (W5)."""
+        """Whether the member has requested the write that ends its recovery."""
         self._ends: deque[tuple[float, int]] = deque()
         """Samples of time and last sequence, taken while this master promotes a member."""
         at = log.last_seq
@@ -145,7 +143,7 @@ class Seen:
 
     @property
     def voters_in_force(self) -> tuple[Incarnation, ...]:
-        """The voters of the latest configuration in the log, committed or not (M1)."""
+        """The voters of the latest configuration in the log, committed or not."""
         return self.voters[-1][1] if self.voters else ()
 
     @property

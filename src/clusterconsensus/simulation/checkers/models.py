@@ -33,7 +33,7 @@ import msgspec
 
 from clusterconsensus.state import Context, Readable
 
-Call = Any
+ModelCall = Any
 """A call's name and arguments: a tuple at the client, a list after decoding."""
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -47,7 +47,7 @@ class Model(Protocol):
         """Return the initial state."""
         ...
 
-    def step(self, state: Any, call: Call) -> tuple[Any, Any]:
+    def step(self, state: Any, call: ModelCall) -> tuple[Any, Any]:
         """Return the state after a call, and the call's result with tuples instead of lists.
 
         Raises:
@@ -55,19 +55,19 @@ class Model(Protocol):
         """
         ...
 
-    def key(self, call: Call) -> Hashable | None:
+    def key(self, call: ModelCall) -> Hashable | None:
         """Return the key that a call affects, or None if the state cannot be split by key. Each key
         has an independent state and is checked separately.
         """
         ...
 
-    def is_read(self, call: Call) -> bool:
+    def is_read(self, call: ModelCall) -> bool:
         """Return whether the call never changes the state."""
         ...
 
 
 class RefusedError(Exception):
-    """The error that a map raises for ``refuse``. Exceptions are replicated like results (R8)."""
+    """The error that a map raises for ``refuse``. Exceptions are replicated like results."""
 
 
 class MapModel:
@@ -76,7 +76,7 @@ class MapModel:
     def initial(self) -> Hashable:
         return None
 
-    def step(self, state: Any, call: Call) -> tuple[Any, Any]:
+    def step(self, state: Any, call: ModelCall) -> tuple[Any, Any]:
         match call[0]:
             case "get":
                 return state, state
@@ -90,11 +90,11 @@ class MapModel:
                 return state, ("raises", RefusedError.__name__)
         raise ValueError(f"unknown map call {call!r}")
 
-    def key(self, call: Call) -> Hashable | None:
+    def key(self, call: ModelCall) -> Hashable | None:
         key: Hashable = call[1]
         return key
 
-    def is_read(self, call: Call) -> bool:
+    def is_read(self, call: ModelCall) -> bool:
         return bool(call[0] == "get")
 
 
@@ -104,7 +104,7 @@ class MapState:
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
 
-    def apply(self, change: Call, context: Context) -> Any:
+    def apply(self, change: ModelCall, context: Context) -> Any:
         """Apply a change. Reads are accepted too."""
         match change:
             case ["put", key, value]:
@@ -122,7 +122,7 @@ class MapState:
                 raise RefusedError(f"{key} is unavailable")
         return self.query(change)
 
-    def query(self, call: Call) -> Any:
+    def query(self, call: ModelCall) -> Any:
         """Serve a read from the local state."""
         match call:
             case ["get", key]:
@@ -148,7 +148,7 @@ class CounterModel:
     def initial(self) -> Hashable:
         return 0
 
-    def step(self, state: Any, call: Call) -> tuple[Any, Any]:
+    def step(self, state: Any, call: ModelCall) -> tuple[Any, Any]:
         match call[0]:
             case "add":
                 return state + call[1], state + call[1]
@@ -156,10 +156,10 @@ class CounterModel:
                 return state, state
         raise ValueError(f"unknown counter call {call!r}")
 
-    def key(self, call: Call) -> Hashable | None:
+    def key(self, call: ModelCall) -> Hashable | None:
         return None
 
-    def is_read(self, call: Call) -> bool:
+    def is_read(self, call: ModelCall) -> bool:
         return bool(call[0] == "get")
 
 
@@ -169,7 +169,7 @@ class CounterState:
     def __init__(self) -> None:
         self.total = 0
 
-    def apply(self, change: Call, context: Context) -> int:
+    def apply(self, change: ModelCall, context: Context) -> int:
         """Apply a change. Reads are accepted too."""
         match change:
             case ["add", number]:
@@ -177,7 +177,7 @@ class CounterState:
                 return self.total
         return self.query(change)
 
-    def query(self, call: Call) -> int:
+    def query(self, call: ModelCall) -> int:
         """Serve a read from the local state."""
         match call:
             case ["get"]:
@@ -206,7 +206,7 @@ class BankModel:
     def initial(self) -> Hashable:
         return (self.opening_balance,) * self.accounts
 
-    def step(self, state: Any, call: Call) -> tuple[Any, Any]:
+    def step(self, state: Any, call: ModelCall) -> tuple[Any, Any]:
         match call[0]:
             case "balances":
                 return state, state
@@ -220,10 +220,10 @@ class BankModel:
                 return tuple(balances), True
         raise ValueError(f"unknown bank call {call!r}")
 
-    def key(self, call: Call) -> Hashable | None:
+    def key(self, call: ModelCall) -> Hashable | None:
         return None
 
-    def is_read(self, call: Call) -> bool:
+    def is_read(self, call: ModelCall) -> bool:
         return bool(call[0] == "balances")
 
 
@@ -233,7 +233,7 @@ class BankState:
     def __init__(self, accounts: int = 5, opening_balance: int = 100) -> None:
         self.balances = [opening_balance] * accounts
 
-    def apply(self, change: Call, context: Context) -> Any:
+    def apply(self, change: ModelCall, context: Context) -> Any:
         """Apply a change. Reads are accepted too."""
         match change:
             case ["transfer", source, target, amount]:
@@ -244,7 +244,7 @@ class BankState:
                 return True
         return self.query(change)
 
-    def query(self, call: Call) -> list[int]:
+    def query(self, call: ModelCall) -> list[int]:
         """Serve a read with a copy of the local balances."""
         match call:
             case ["balances"]:
@@ -264,7 +264,7 @@ class QueueModel:
     def initial(self) -> Hashable:
         return ()
 
-    def step(self, state: Any, call: Call) -> tuple[Any, Any]:
+    def step(self, state: Any, call: ModelCall) -> tuple[Any, Any]:
         match call[0]:
             case "push":
                 return (*state, call[1]), len(state) + 1
@@ -272,10 +272,10 @@ class QueueModel:
                 return (state[1:], state[0]) if state else (state, None)
         raise ValueError(f"unknown queue call {call!r}")
 
-    def key(self, call: Call) -> Hashable | None:
+    def key(self, call: ModelCall) -> Hashable | None:
         return None
 
-    def is_read(self, call: Call) -> bool:
+    def is_read(self, call: ModelCall) -> bool:
         return False
 
 
@@ -285,7 +285,7 @@ class QueueState:
     def __init__(self) -> None:
         self.items: deque[Any] = deque()
 
-    def apply(self, change: Call, context: Context) -> Any:
+    def apply(self, change: ModelCall, context: Context) -> Any:
         """Apply a change."""
         match change:
             case ["push", item]:

@@ -4,7 +4,7 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine, Sequence
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.simulation.cluster import Cluster
@@ -14,14 +14,12 @@ from clusterconsensus.simulation.operators import Operators
 from clusterconsensus.simulation.recipes.actors import RecipeActors
 from clusterconsensus.simulation.report.recording import SpanKind
 
-TargetT = TypeVar("TargetT")
-
 
 class NoTargetError(Exception):
     """The cluster has nothing that the fault could affect now, so the action is skipped."""
 
 
-def pick(rng: Random, candidates: Sequence[TargetT]) -> TargetT:
+def pick[TargetT](rng: Random, candidates: Sequence[TargetT]) -> TargetT:
     """Pick a fault's target at random, or raise ``NoTargetError`` if there is none."""
     if not candidates:
         raise NoTargetError

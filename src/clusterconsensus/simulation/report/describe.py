@@ -60,7 +60,7 @@ from clusterconsensus.consensus.types import (
     member_id_of,
 )
 
-Show = Callable[[bytes], str]
+type Show = Callable[[bytes], str]
 """Turns an encoded change or outcome into text."""
 
 

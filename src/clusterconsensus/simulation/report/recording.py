@@ -10,7 +10,7 @@ This module does not depend on the simulated members, network or disks; callers 
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 from msgspec import structs
@@ -164,10 +164,8 @@ class Recording(msgspec.Struct, kw_only=True):
 Text = str | Callable[[], str]
 """A text, or a function that produces it on demand."""
 
-T = TypeVar("T")
 
-
-class Latest(Generic[T]):
+class Latest[T]:
     """A buffer of the last ``limit`` items, which are numbered from 0 in order of appending.
 
     It may briefly hold twice as many, because dropping items in bulk keeps appends cheap.
@@ -205,9 +203,6 @@ class Latest(Generic[T]):
     def kept(self) -> list[T]:
         self.trim()
         return [item for _, item, _ in self.items]
-
-
-M = TypeVar("M", Sent, Mark)
 
 
 class Recorder:
@@ -444,7 +439,7 @@ class Recorder:
         self._latest = at
 
 
-def _with_texts(latest: Latest[M]) -> list[M]:
+def _with_texts[M: (Sent, Mark)](latest: Latest[M]) -> list[M]:
     latest.trim()
     return [
         structs.replace(item, text=text if isinstance(text, str) else text())

@@ -14,6 +14,7 @@ from clusterconsensus.simulation.runner import seeds
 from clusterconsensus.simulation.runner.patching import Hunk, applied
 from clusterconsensus.simulation.runner.seeds import Result, Violation
 from clusterconsensus.simulation.workloads import OwnWorkload
+lazy from clusterconsensus.simulation.state_checks import load_state, load_workload
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,8 +88,6 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         """
         if not self.state:
             return None
-        from clusterconsensus.simulation.state_checks import load_state, load_workload
-
         loaded = load_state(self.state, self.version)
         handlers = load_list(self.outbox_handlers, OutboxHandler) if self.outbox_handlers else []
         return OwnWorkload(
@@ -173,7 +172,7 @@ def run_seed(
         warnings.filterwarnings("ignore", UNTESTED, UserWarning)  # the command prints that once
         try:
             return seeds.run(chosen, workload=workload, recorder=recorder)
-        except (KeyboardInterrupt, GeneratorExit):
+        except KeyboardInterrupt, GeneratorExit:
             raise
         except BaseException as error:
             # For example SystemExit from a user's state. The run's statistics are lost.

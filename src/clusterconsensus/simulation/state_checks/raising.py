@@ -7,7 +7,7 @@ from typing import NoReturn
 import msgspec
 
 from clusterconsensus.machine import Machine
-from clusterconsensus.machine.atomic.runner import Runner
+from clusterconsensus.machine.atomic.runner import AtomicRunner
 from clusterconsensus.machine.base import attributes_of, execute, resolve
 from clusterconsensus.simulation.disk_states import commit
 from clusterconsensus.simulation.state_checks.apply import Answer, perform
@@ -80,7 +80,7 @@ def _fail(result: object) -> NoReturn:
 def _check_undo(trial: Trial) -> list[Finding]:
     """Make each call of an atomic class fail at its end, and look for a change that survives.
 
-    This verifies all that the journal trusts, even if no call of the workload raises.
+    This verifies all that the undo log trusts, even if no call of the workload raises.
     """
     machine = trial.fresh()
     assert isinstance(machine, Machine)
@@ -89,7 +89,9 @@ def _check_undo(trial: Trial) -> list[Finding]:
         before = _snapshot(machine)
         with suppress(Exception):
             method, bound = clean_context().run(resolve, machine, codec.decode_change(step.data))
-            clean_context().run(execute, machine, method, bound, copy(step.context), Runner(_fail))
+            clean_context().run(
+                execute, machine, method, bound, copy(step.context), AtomicRunner(_fail)
+            )
         if before and (after := _snapshot(machine)) != before:
             return [
                 Finding(

@@ -11,7 +11,6 @@ in another thread with a reader that only has ``read``.
 import threading
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from clusterconsensus.simulation.disk_states import commit
 from clusterconsensus.simulation.state_checks.apply import (
@@ -24,8 +23,6 @@ from clusterconsensus.simulation.state_checks.findings import Finding, shown
 from clusterconsensus.simulation.state_checks.result_checks import Trial
 from clusterconsensus.state import State, TransactionalState
 from clusterconsensus.util.streams import install_snapshot
-
-ResultT = TypeVar("ResultT")
 
 THREAD = "clusterconsensus-states"
 
@@ -45,7 +42,7 @@ OWN_COPY = (
 )
 
 
-def elsewhere(function: Callable[[], ResultT]) -> ResultT:
+def elsewhere[ResultT](function: Callable[[], ResultT]) -> ResultT:
     """Call a function in another thread, and return its result or raise its exception."""
     with ThreadPoolExecutor(1, THREAD) as thread:
         return thread.submit(function).result()

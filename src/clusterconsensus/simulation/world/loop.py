@@ -20,11 +20,9 @@ import random
 from asyncio import events
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from clusterconsensus.simulation.world.guard import RealWorldError, simulated
-
-ResultT = TypeVar("ResultT")
 
 MAX_EVENTS_IN_ONE_INSTANT = 1_000_000
 """More callbacks than this in one instant are treated as an infinite loop."""
@@ -143,7 +141,9 @@ class World:
 
     # -- running
 
-    def run(self, main: Coroutine[Any, Any, ResultT], *, until: float = math.inf) -> ResultT:
+    def run[ResultT](
+        self, main: Coroutine[Any, Any, ResultT], *, until: float = math.inf
+    ) -> ResultT:
         """Run the simulation until a coroutine finishes, and return its result.
 
         Arguments:
@@ -196,7 +196,7 @@ class World:
                 self.events = count
                 try:
                     handle._context.run(handle._callback, *handle._args)
-                except (SystemExit, KeyboardInterrupt):
+                except SystemExit, KeyboardInterrupt:
                     raise
                 except BaseException as error:
                     message = f"a callback raised: {handle._callback!r}"

@@ -8,6 +8,7 @@ The check does not affect the run.
 from collections.abc import Callable
 
 from clusterconsensus.transport.endpoint import Counters
+lazy from clusterconsensus.transport.http import bodies
 
 Form = Callable[[bytes], bytes]
 """A function that encodes a message and decodes it again."""
@@ -23,12 +24,10 @@ class FormError(AssertionError):
 
 def as_json() -> Form:
     """Return a round trip through the HTTP transport's format."""
-    from clusterconsensus.transport.http.bodies import Packer, Reader, encode_request
-
-    packer, reader = Packer(), Reader(MAX_BYTES, Counters())
+    packer, reader = bodies.Packer(), bodies.Reader(MAX_BYTES, Counters())
 
     def carry(content: bytes) -> bytes:
-        (delivery,) = reader.read(*encode_request([packer.pack([content])]))
+        (delivery,) = reader.read(*bodies.encode_request([packer.pack([content])]))
         return delivery.data
 
     return carry
@@ -36,12 +35,13 @@ def as_json() -> Form:
 
 def as_protocol_buffer() -> Form:
     """Return a round trip through the gRPC transport's format."""
-    from clusterconsensus.transport.grpc.batches import Packer, Reader, unpack, wrap_batch
+    # Not a lazy import, which freezegun would run: it fails beside an old grpcio.
+    from clusterconsensus.transport.grpc import batches
 
-    packer, reader = Packer(), Reader(MAX_BYTES)
+    packer, reader = batches.Packer(), batches.Reader(MAX_BYTES)
 
     def carry(content: bytes) -> bytes:
-        (found,) = unpack(wrap_batch(b"".join(packer.pack("", [content])))).letters
+        (found,) = batches.unpack(batches.wrap_batch(b"".join(packer.pack("", [content])))).letters
         return reader.message(reader.source(found), found)
 
     return carry

@@ -8,12 +8,10 @@ and aborts it there. Its writes so far are unsynced, and the disk decides which 
 import contextlib
 from collections import deque
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from clusterconsensus.simulation.world.disk import PowerFailure
 from clusterconsensus.simulation.world.loop import Handle, SimulatedLoop
-
-ResultT = TypeVar("ResultT")
 
 Job = tuple[Callable[[], Any], Callable[[Any, Exception | None], None]]
 
@@ -37,7 +35,7 @@ class SimulatedWorker:
         self._timer: Handle | None = None
         self._hangs = False
 
-    def call(
+    def call[ResultT](
         self,
         function: Callable[[], ResultT],
         done: Callable[[ResultT | None, Exception | None], None],

@@ -11,7 +11,7 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from clusterconsensus.errors import (
     ConsensusError,
@@ -22,11 +22,12 @@ from clusterconsensus.errors import (
     WrongLoopError,
 )
 from clusterconsensus.store.caller.background import is_background
-from clusterconsensus.store.caller.connection import Connection, ResultT
+from clusterconsensus.store.caller.connection import Connection
 from clusterconsensus.store.caller.keeper import CLOSED, RETRY_AFTER, LeaseState
 from clusterconsensus.store.job_task import acts_for
 from clusterconsensus.store.model.atomic_operations import (
     Applied,
+    AtomicResult,
     Claim,
     Enqueue,
     PutExpiring,
@@ -40,9 +41,7 @@ from clusterconsensus.store.model.atomic_operations import (
 from clusterconsensus.store.model.errors import LeaseLostError, LeaseNotFoundError
 from clusterconsensus.store.model.operations import GrantLease, RevokeLease
 
-ValueT = TypeVar("ValueT")
-
-Undo = Release | Settle | Reject | RevokeLease
+type Undo = Release | Settle | Reject | RevokeLease
 
 LATE_RENEWALS = 2
 """How often a lease is renewed before its first use if the responses arrive too late."""
@@ -112,7 +111,7 @@ class Acquisition(LeaseState):
         await self._send(self._store.change(grant, timeout=timeout))
         await self._start_renewing(sent_at, timeout)
 
-    async def request(
+    async def request[ResultT: AtomicResult](
         self,
         change: Enqueue | Claim | PutExpiring,
         kind: type[ResultT],
@@ -144,7 +143,7 @@ class Acquisition(LeaseState):
                 self._in_flight = None  # no lease exists, so there is nothing to undo
         return result
 
-    async def _send(self, request: Coroutine[Any, Any, ValueT]) -> ValueT:
+    async def _send[ValueT](self, request: Coroutine[Any, Any, ValueT]) -> ValueT:
         """Send a request in a task of its own, which continues if the caller is cancelled."""
         context = copy_context()
         task = self._store.internals.start_request(request, context)

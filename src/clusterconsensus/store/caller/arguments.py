@@ -10,7 +10,7 @@ from clusterconsensus.store.model.limits import MAX_TTL_SECONDS
 ATTEMPT_SECONDS = 1.0
 """The timeout of a request whose caller wants one attempt."""
 
-Duration = float | timedelta
+type Duration = float | timedelta
 """A number of seconds, or a ``timedelta``."""
 
 

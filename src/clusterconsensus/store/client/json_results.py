@@ -81,7 +81,7 @@ def result_of(change: Change | Operation, fields: Mapping[str, Any]) -> Any:
     if isinstance(change, Transaction):
         succeeded = fields["succeeded"]
         branch = change.success if succeeded else change.failure
-        responses = map(result_of, branch, fields["responses"])
+        responses = map(result_of, branch, fields["responses"], strict=False)
         return TransactionResult(revision, succeeded, tuple(responses))
     if isinstance(change, Compact | SetQuota):
         return Done(revision)

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -39,8 +39,6 @@ from clusterconsensus.store.model.limits import MAX_INTEGER
 from clusterconsensus.store.model.operations import Event
 from clusterconsensus.transport.paths import WATCH_ENDPOINT
 from clusterconsensus.util.fallible import FallibleTask
-
-ResultT = TypeVar("ResultT")
 
 MAX_REQUEST_BYTES = 4 * 1024 * 1024
 """The size of the watches in one request; the rest follow as updates."""
@@ -483,7 +481,7 @@ async def _first_chunk(response: Response) -> bytes:
 _STREAM_ERRORS = (_SilentStreamError, TimeoutError, ConnectError, ResponseLostError, ConsensusError)
 
 
-async def _race(
+async def _race[ResultT](
     main: Coroutine[Any, Any, ResultT], *rivals: Coroutine[Any, Any, object]
 ) -> ResultT | None:
     """Run coroutines until one ends, cancel the others, and raise the first error.

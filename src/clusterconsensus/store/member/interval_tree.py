@@ -6,7 +6,7 @@ lets a search skip subtrees that end before the key.
 
 from random import Random
 
-Interval = tuple[bytes, bytes]
+type Interval = tuple[bytes, bytes]
 """The first key of a range, and its exclusive end."""
 
 

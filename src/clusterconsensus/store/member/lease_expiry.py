@@ -1,4 +1,4 @@
-"""Decides when leases expire (T2).
+"""Decides when leases expire.
 
 Every member notes on its own monotonic clock when it applied a lease's last renewal. The holder
 sent the renewal before that, so a lease that ends one TTL later never ends early, whichever member
@@ -12,7 +12,7 @@ estimate of that clock, which reaches no deadline before the lease's timer would
 
 No monotonic clock measures the time for which all members were stopped. From feature level 10, each
 checkpoint therefore relates the key clock to the time of day. A new master reads the time of day
-once, and adds what is missing to the ages of keys (T11). Other leases are not affected.
+once, and adds what is missing to the ages of keys. Other leases are not affected.
 """
 
 import math
@@ -58,7 +58,7 @@ PAUSE_SECONDS = 0.05
 CATCH_UP_SECONDS = 0.005
 """How often a new master checks whether it has applied the log of its predecessors."""
 
-_LeaseAge = tuple[int, int, int, int]
+type _LeaseAge = tuple[int, int, int, int]
 """A lease's id, the sequence of its grant, its renewals, and milliseconds since the last one."""
 
 

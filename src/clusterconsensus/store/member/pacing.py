@@ -7,15 +7,13 @@ work limit, but without pauses between them they would delay heartbeats and caus
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from clusterconsensus.errors import ReadFailedError
 from clusterconsensus.participant import Participant
 from clusterconsensus.store.member.restart_gate import RestartGate, may_have_ttl
 from clusterconsensus.store.member.state import StoreState
 from clusterconsensus.store.model.operations import Change, Range
-
-T = TypeVar("T")
 
 SLICE_STEPS = 100_000
 """The work of reads after which the member gets a pause."""
@@ -37,7 +35,7 @@ class ReadPacer:
         self._queue = asyncio.Lock()
         """Lets the reads that had to wait run one at a time."""
 
-    async def read(
+    async def read[T](
         self, query: Callable[[], T], ranges: Sequence[Range], timeout: float | None, **options: Any
     ) -> T:
         """Run ``query`` with the consistency of ``Participant.read``, and return its result.

@@ -4,8 +4,8 @@ A stream lasts only while the member can prove that it is current, by a lineariz
 streams share. Each proof becomes a heartbeat. If one fails, the stream ends with that error, and
 the client resumes at another member.
 
-A heartbeat may be delayed on its way, so it states when its proof began (T10). The member converts
-that time to the client's clock, of which each request carries a reading.
+A heartbeat may be delayed on its way, so it states when its proof began. The member converts that
+time to the client's clock, of which each request carries a reading.
 """
 
 import asyncio
@@ -93,7 +93,7 @@ class WatchServer:
 
     async def _serve(
         self, key: tuple[str, str], request: wire.WatchRequest, revision: int
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Register a new stream, and yield its response in chunks until it ends or fails.
 
         ``key`` is the caller and the stream's name, and ``revision`` is where this member was just

@@ -1,6 +1,6 @@
 """Conversion of the keys and prefixes that callers pass into bytes and ranges."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -18,7 +18,6 @@ from clusterconsensus.store.model.operations import (
 Text = str | bytes
 """A key or a value. Strings are encoded as UTF-8."""
 
-PartT = TypeVar("PartT", bound=msgspec.Struct)
 _TEXT_FIELDS = ("key", "range_end", "value")
 
 
@@ -33,7 +32,7 @@ def encoded(text: Text) -> bytes:
     raise TypeError(f"keys, values and names must be str or bytes, got {text!r:.80}")
 
 
-def in_bytes(part: PartT) -> PartT:
+def in_bytes[PartT: msgspec.Struct](part: PartT) -> PartT:
     """Return a comparison or an operation with its keys and values as bytes instead of strings.
 
     A transaction's parts are converted too, and malformed conditions raise ``InvalidChangeError``.

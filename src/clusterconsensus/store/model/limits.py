@@ -5,7 +5,6 @@ members must accept or refuse the same changes. Changing a number here needs a n
 """
 
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 from clusterconsensus.state import Context
 from clusterconsensus.store.model.errors import (
@@ -14,8 +13,6 @@ from clusterconsensus.store.model.errors import (
     InvalidOperationError,
     RequestTooLargeError,
 )
-
-T = TypeVar("T")
 
 MIB = 1024 * 1024
 
@@ -148,7 +145,7 @@ class Cost:
             )
         self.steps += steps
 
-    def metered(self, entries: Iterable[T]) -> Iterator[T]:
+    def metered[T](self, entries: Iterable[T]) -> Iterator[T]:
         """Charge one step for each entry that the caller consumes."""
         for entry in entries:
             if self.steps >= self.max_steps:

@@ -1,5 +1,7 @@
 """Describes the holders and waiters of a lock, for operators."""
 
+from itertools import batched
+
 import msgspec
 
 from clusterconsensus.store.caller.arguments import positive_count
@@ -41,8 +43,8 @@ async def describe_queue(
     queue, _ = await read_queue(store, prefix, positive_count("limit", limit), timeout)
     # Each contender's lease has a further key, which names its process.
     owner_records: list[RangeResult] = []
-    for start in range(0, len(queue), RECORDS_PER_READ):
-        keys = [Range(owner_key(kv.lease)) for kv in queue[start : start + RECORDS_PER_READ]]
+    for page in batched(queue, RECORDS_PER_READ, strict=False):
+        keys = [Range(owner_key(kv.lease)) for kv in page]
         owner_records += await store.ask_all(keys, timeout=timeout)
     contenders: list[Contender] = []
     # In a read-write lock, all readers before the first writer hold the lock.

@@ -57,7 +57,7 @@ class Election(Named):
         """
         reported: object = None  # differs from every list, so the first state is reported
 
-        async def resume() -> AsyncGenerator[bytes | None, None]:
+        async def resume() -> AsyncGenerator[bytes | None]:
             """Yield the leader's value whenever the leader differs from the last one reported."""
             nonlocal reported
             while True:

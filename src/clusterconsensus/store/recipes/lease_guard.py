@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from clusterconsensus.errors import ConsensusError, ParticipantClosedError
 from clusterconsensus.store.caller.acquisition import BRIEF_SECONDS, REFUSAL_SECONDS, Acquisition
@@ -22,7 +22,6 @@ from clusterconsensus.store.model.operations import Range
 
 logger = logging.getLogger("clusterconsensus.store")
 
-ValueT = TypeVar("ValueT")
 
 DELETED = "its key was deleted, or its lease was revoked"
 
@@ -85,7 +84,7 @@ class LeaseGuard:
             raise self._lease.error(self._subject) from error
 
 
-async def obtain(
+async def obtain[ValueT](
     store: KeyStore,
     ttl: int,
     attempt: Callable[[Acquisition], Awaitable[ValueT]],

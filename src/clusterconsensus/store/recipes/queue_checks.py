@@ -8,6 +8,7 @@ does not make all processes read at once.
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from itertools import batched
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -128,8 +129,8 @@ class _Batch:
             if len(queues) > FEW_QUEUES:  # one cheap request rules out the empty ones
                 await self._summarize_empty(queues)
             remaining = [keys for keys in queues if keys not in self._summaries]
-            for start in range(0, len(remaining), SUMMARIES_PER_READ):
-                await self._summarize(remaining[start : start + SUMMARIES_PER_READ])
+            for page in batched(remaining, SUMMARIES_PER_READ, strict=False):
+                await self._summarize(page)
 
     async def _summarize_empty(self, queues: list[QueueKeys]) -> None:
         """Record a summary for each queue that has no entries, with one request for all of them.
@@ -147,7 +148,7 @@ class _Batch:
                 empty_results = [entries] * RANGES_PER_SUMMARY
                 self._summaries[keys] = QueueSummary(*empty_results)
 
-    async def _summarize(self, queues: list[QueueKeys]) -> None:
+    async def _summarize(self, queues: tuple[QueueKeys, ...]) -> None:
         ranges = [each for keys in queues for each in summary_ranges(keys)]
         found = await read_at_least(self._store, ranges, revision=0)
         for index, keys in enumerate(queues):

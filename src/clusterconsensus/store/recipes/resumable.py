@@ -2,19 +2,17 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.closing import AsyncClosing
 from clusterconsensus.util.fallible import FallibleTask
 
-ItemT = TypeVar("ItemT")
-
 LINGER_SECONDS = 1.0
 """How long a read continues after a caller that polls has timed out."""
 
 
-class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
+class Resumable[ItemT](AsyncGenerator[ItemT], AsyncClosing):
     """An async generator that can be read again after a timeout or an outage.
 
     Any exception finishes a plain generator, so after ``wait_for(anext(...))`` has timed out once,
@@ -27,7 +25,7 @@ class Resumable(AsyncGenerator[ItemT, None], AsyncClosing):
         resume: Returns a generator that continues after the last item of the previous one.
     """
 
-    def __init__(self, resume: Callable[[], AsyncGenerator[ItemT, None]]) -> None:
+    def __init__(self, resume: Callable[[], AsyncGenerator[ItemT]]) -> None:
         self._resume = resume
         self._generator = resume()
         self._had_cancelled_read = False

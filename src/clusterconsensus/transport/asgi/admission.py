@@ -13,7 +13,7 @@ idle line, however recently it was used, before it refuses a request.
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from clusterconsensus.errors import OverloadedError
 from clusterconsensus.transport.endpoint import RateLimitedLog
@@ -47,10 +47,7 @@ class Connection(Protocol):
     def has_input(self) -> bool: ...
 
 
-ConnectionT = TypeVar("ConnectionT", bound=Connection)
-
-
-class Admission(Generic[ConnectionT]):
+class Admission[ConnectionT: Connection]:
     """The connections of one listener, and the choice of which to evict.
 
     Arguments:

@@ -3,10 +3,9 @@
 import asyncio
 import math
 from contextvars import Context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from starlette.types import Receive
+lazy from starlette.types import Receive
 
 REPEAT_SECONDS = 0.5
 """The pause after a message that follows a request's body, and is no disconnect."""

@@ -5,10 +5,8 @@ it does not report. It also keeps the memory of its largest write until the conn
 """
 
 import asyncio
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from uvicorn.protocols.http.flow_control import FlowControl
+lazy from uvicorn.protocols.http.flow_control import FlowControl
 
 SLICE_BYTES = 64 * 1024
 

@@ -7,7 +7,7 @@ are built by walking the types. A mismatch fails at import, not in a running clu
 
 import re
 from collections.abc import Callable
-from typing import Any, TypeAlias, get_args
+from typing import Any, get_args
 
 import msgspec
 from google.protobuf.descriptor import Descriptor
@@ -16,7 +16,7 @@ from clusterconsensus.consensus.messages import NO_BUILD, NOTHING_ACKNOWLEDGED, 
 from clusterconsensus.transport.envelope import Header
 from clusterconsensus.transport.grpc import members_pb2 as pb
 
-Convert: TypeAlias = Callable[[Any], Any]
+type Convert = Callable[[Any], Any]
 
 
 class ConversionError(ValueError):

@@ -5,14 +5,14 @@ from a peer's certificate are therefore also checked with the exact match of ``T
 """
 
 from functools import lru_cache
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import grpc
 
 from clusterconsensus.transport.certificate_files import Validity, periods
 from clusterconsensus.transport.tls import Pem, Tls, caller_in
 
-Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
+type Context = "grpc.aio.ServicerContext[bytes, bytes]"
 """The per-call context that gRPC passes to a server method."""
 
 

@@ -9,7 +9,7 @@ the ballot or nonce.
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -31,7 +31,7 @@ REPLY_SECONDS = 10.0
 MAX_CALLS = 1_024
 """The maximum number of calls waiting for a reply."""
 
-ReplyMatcher: TypeAlias = Callable[[Any, Any], bool]
+type ReplyMatcher = Callable[[Any, Any], bool]
 
 
 class Kind(NamedTuple):
@@ -99,7 +99,7 @@ class MemberCalls:
         """The pending calls, by cluster and calling member id."""
         self._count = 0
 
-    def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
+    def handlers(self) -> dict[str, grpc.RpcMethodHandler]:  # type: ignore[type-arg]
         """Return the gRPC handlers by method name."""
         return {name: unary.handler(self._handler_for(kind)) for name, kind in KINDS.items()}
 

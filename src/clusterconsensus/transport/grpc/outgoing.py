@@ -7,15 +7,14 @@ are few large batches; when idle, a message is sent immediately.
 frequent HTTP/2 pings. An empty batch keeps the connection known to firewalls instead. Only the
 peer's kernel must acknowledge it, so a frozen peer keeps its idle calls.
 
-**Failure detection (E13).** Each cluster with a channel to the peer receives ``disconnected`` when
-the peer ends or refuses the call, when nothing listens at its address (``probe``), or when its run
+**Failure detection.** Each cluster with a channel to the peer receives ``disconnected`` when the
+peer ends or refuses the call, when nothing listens at its address (``probe``), or when its run
 number changes. After a failed call, the peer is redialed immediately to find out which applies.
 Timeouts are not reported.
 """
 
 import asyncio
 from contextlib import suppress
-from typing import TypeAlias
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -57,7 +56,7 @@ ENDED = (grpc.RpcError, asyncio.InvalidStateError)
 """The errors that reads and writes raise after a call has ended. Its status has the reason."""
 LOST = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.INTERNAL)
 """The status codes with which gRPC reports a broken connection."""
-StreamStreamCall: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
+type StreamStreamCall = "grpc.aio.StreamStreamCall[bytes, bytes]"
 
 
 class CallEndedError(Exception):

@@ -6,7 +6,6 @@ megabytes or stall forever. A request stream is identical on the wire, but is re
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 import grpc
 
@@ -18,7 +17,7 @@ ARRIVAL_SECONDS = 60.0
 """The time within which a request must arrive."""
 
 
-def handler(serve: Callable[[Context], Awaitable[bytes]]) -> grpc.RpcMethodHandler[Any, Any]:
+def handler(serve: Callable[[Context], Awaitable[bytes]]) -> grpc.RpcMethodHandler:  # type: ignore[type-arg]
     """Return a gRPC handler for ``serve``, which must read its request with ``request_of``."""
 
     async def handle(_: object, context: Context) -> bytes:

@@ -13,7 +13,7 @@ written request can specify ``none`` instead.
 from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -33,8 +33,6 @@ from clusterconsensus.transport.http.json_messages import (
 from clusterconsensus.transport.send_queue import WRITE_BYTES
 from clusterconsensus.transport.tls import Tls
 from clusterconsensus.util.checksum import crc32
-
-T = TypeVar("T")
 
 CHECKSUM_HEADER = "Clusterconsensus-Checksum"
 MEMBER_HEADER = b"clusterconsensus-member"
@@ -56,7 +54,7 @@ PackedMessage = tuple[bytes, bytes, bytes]
 """An encoded message: its type name, the JSON prefix with its header, and its own JSON."""
 
 
-class JsonEnvelope(msgspec.Struct, Generic[T], kw_only=True):
+class JsonEnvelope[T](msgspec.Struct, kw_only=True):
     """A message together with the fields of ``transport.envelope.Header``, some optional."""
 
     version: int = envelope.VERSION

@@ -11,7 +11,7 @@ and heavy traffic stays cheap.
 
 from enum import IntEnum
 from types import UnionType
-from typing import Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import Any, Literal, Union, get_args, get_origin
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -20,8 +20,6 @@ from clusterconsensus.consensus import messages
 from clusterconsensus.consensus.messages import Group, Message
 from clusterconsensus.consensus.sessions import Request, SessionOrder
 from clusterconsensus.consensus.types import Configuration, Entry, EntryKind
-
-T = TypeVar("T")
 
 SHOWN_BYTES = 1024
 """The maximum size of a payload that is shown decoded."""
@@ -107,7 +105,7 @@ def _form_default(value: Any) -> Any:
     return value
 
 
-def _convert(value: Any, kind: type[T]) -> T:
+def _convert[T](value: Any, kind: type[T]) -> T:
     return msgspec.convert(value, kind, from_attributes=True)
 
 

@@ -19,7 +19,7 @@ from clusterconsensus.simulation.report.describe import (
     describe_change,
 )
 from clusterconsensus.verification.cores.machine import Done, Opened
-from clusterconsensus.verification.cores.member import Call, Member, ReadCall
+from clusterconsensus.verification.cores.member import Member, ReadCall, SubmitCall
 from clusterconsensus.verification.cores.network import Network
 
 
@@ -42,7 +42,7 @@ class Clients:
         self.turn = turn
         self.next_attempt = 1
 
-    def submit(self, member: Member, *texts: str) -> list[Call]:
+    def submit(self, member: Member, *texts: str) -> list[SubmitCall]:
         """Queue changes at a member's client. The next ``send_calls`` sends them."""
         return [member.client.new_call(text) for text in texts]
 
@@ -87,7 +87,7 @@ class Clients:
             self.network.post_packet(member, leader, messages.Submit(attempt, group))
 
     def give_up(self, member: Member, number: int) -> None:
-        """Time out a call. It counts as not applied only if every attempt was refused (X4)."""
+        """Time out a call. It counts as not applied only if every attempt was refused."""
         client = member.client
         call = client.calls[number]
         if call.open_attempts:

@@ -30,7 +30,7 @@ from clusterconsensus.verification.cores.machine import Machine
 
 
 @dataclass
-class Call:
+class SubmitCall:
     """A change that the client has submitted."""
 
     number: int
@@ -59,8 +59,8 @@ class Client:
     def __init__(self, nonce: int) -> None:
         self.nonce = nonce
         self.session = 0
-        self.calls: dict[int, Call] = {}
-        self.ended: dict[int, Call] = {}
+        self.calls: dict[int, SubmitCall] = {}
+        self.ended: dict[int, SubmitCall] = {}
         self.reads: dict[int, ReadCall] = {}
         self.next_number = 1
         self.next_nonce = nonce * 1_000
@@ -70,8 +70,8 @@ class Client:
         self.answer = ""
         """The result of the last membership request: ``ok``, or the reason for its refusal."""
 
-    def new_call(self, text: str) -> Call:
-        call = Call(self.next_number, text)
+    def new_call(self, text: str) -> SubmitCall:
+        call = SubmitCall(self.next_number, text)
         self.next_number += 1
         self.calls[call.number] = call
         return call
@@ -89,7 +89,7 @@ class Client:
         body = encode_requests([self.calls[number].text.encode() for number in numbers])
         return Group(self.session, acked_below, numbers[0], len(numbers), body)
 
-    def end(self, number: int, outcome: str) -> Call | None:
+    def end(self, number: int, outcome: str) -> SubmitCall | None:
         call = self.calls.pop(number, None)
         if call is not None:
             call.outcome = outcome
@@ -173,7 +173,7 @@ class Member:
         return self.is_up and self.local.role is Role.MASTER
 
     def start(self, now: float, chance: float, *, time_stands: bool = False) -> None:
-        """Install the newest snapshot, apply later committed entries, and start the core (W7)."""
+        """Install the newest snapshot, apply later committed entries, and start the core."""
         store = self.store
         commit = store.open()
         self.inbox.clear()

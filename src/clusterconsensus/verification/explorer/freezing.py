@@ -34,7 +34,7 @@ from clusterconsensus.consensus.replica_state import ReplicaState
 from clusterconsensus.consensus.types import NO_MEMBER
 from clusterconsensus.settings import Settings
 
-Frozen = tuple[Any, ...]
+type Frozen = tuple[Any, ...]
 """The immutable, hashable state of one replica."""
 
 PLACES = (

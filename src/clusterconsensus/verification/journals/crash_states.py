@@ -16,7 +16,7 @@ from clusterconsensus.storage.files import parent_of
 MOST_WRITES = 8
 """The maximum number of unsynced writes per file that can be enumerated."""
 
-Outcomes = Callable[[Content], list[bytes]]
+type Outcomes = Callable[[Content], list[bytes]]
 """Returns a file's possible contents after a power failure, first the one with no unsynced data."""
 
 

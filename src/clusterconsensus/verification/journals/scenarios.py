@@ -2,7 +2,7 @@
 
 Before each disk operation, the real code opens every state that a power failure could leave. The
 journal must hold all acknowledged batches, a prefix of the batches in flight, and nothing else
-(I-21, C-56). For some states, the recovery is itself interrupted at each of its operations.
+(I-21). For some states, the recovery is itself interrupted at each of its operations.
 
 When a log is compacted, or discarded for a snapshot, any of the obsolete data may remain. When a
 corrupt journal is reset, a crash must leave either the new journal or the corrupt one, which is
@@ -10,7 +10,7 @@ then salvaged again.
 
 Three scripted scenarios cover every write path of the journal. The others are random. They include
 batches of random shapes, processes that crash during an operation and leave unsynced writes to
-their successor, failed syncs that drop their dirty pages (W2), and restarts after power failures.
+their successor, failed syncs that drop their dirty pages, and restarts after power failures.
 """
 
 from collections.abc import Callable
@@ -52,7 +52,7 @@ class DisprovedError(Exception):
     """The journal violated a guarantee. The message describes where and how."""
 
 
-Possible = tuple[Expected, list[Operation]]
+type Possible = tuple[Expected, list[Operation]]
 
 
 class JournalScenario:
@@ -204,7 +204,7 @@ class JournalScenario:
         return found
 
     def _shown(self, journal: Journal, possible: list[Possible]) -> Possible | None:
-        """Return the valid result that the journal and its commit hint match (W7), or None."""
+        """Return the valid result that the journal and its commit hint match, or None."""
         hint = journal.recovered.commit_hint
         for expected, operations in possible:
             is_known = expected.commit <= hint <= max(expected.commit, self.closed_at)
@@ -442,7 +442,7 @@ class RandomScenario:
                     scenario.append(*units)
                 else:
                     scenario.open()
-            except (PowerFailure, StoragePoisonedError):
+            except PowerFailure, StoragePoisonedError:
                 pass
             scenario.dies_before = ""
             scenario.disk.kill()

@@ -5,10 +5,10 @@ from typing import Any, NamedTuple
 
 from django.core.management.base import BaseCommand, CommandError
 
-from clusterconsensus import ConsensusError
 from clusterconsensus.django.management.backends import backend_of
 from clusterconsensus.django.tasks.execution import Execution
 from clusterconsensus.django.tasks.records import Record, Records, records_of
+from clusterconsensus.errors import ConsensusError
 from clusterconsensus.store.model.tickets import plain_id
 from clusterconsensus.util.printable import LONGEST_ERROR, printable
 

@@ -15,7 +15,7 @@ from clusterconsensus.consensus.trust import LIBRARY_PROGRAM, uncertain
 from clusterconsensus.consensus.types import Incarnation
 from clusterconsensus.runtime.versions.repair.summary import Content, Summary
 
-Copies = Mapping[Incarnation, Summary]
+type Copies = Mapping[Incarnation, Summary]
 
 
 def takes_part(local: ReplicaState, own: Summary, progress: Progress, report: Summary) -> bool:

@@ -1,4 +1,4 @@
-"""Lists the content of the constants that ``walk.parts_of`` leaves out.
+"""Lists the content of the constants that ``walk.program_parts`` leaves out.
 
 That function cannot grow, because the stored checksums of defaults depend on it.
 """
@@ -25,14 +25,13 @@ from clusterconsensus.runtime.versions.replay.walk import (
     KNOWN_CONTAINERS,
     MAX_ITEMS,
     hash_of,
-    is_application_code,
     is_constant,
     is_scalar,
-    is_third_party,
     names_in,
-    parts_of,
+    program_parts,
     without_addresses,
 )
+from clusterconsensus.util.code_owners import is_application_code, is_third_party
 
 _CONTENTS: dict[Any, Callable[[Any], object]] = {
     slice: attrgetter("start", "stop", "step"),  # also the constant of ``items[:3]``
@@ -60,7 +59,10 @@ _WHOLE_SECONDS = (0, 999_999)
 
 
 def content_of(value: Any, package: str) -> list[Any]:
-    """Return the parts of a constant that ``parts_of`` omits. ``package`` has the state's class."""
+    """Return the parts of a constant that ``program_parts`` omits.
+
+    ``package`` has the state's class.
+    """
     cls = type(value)
     if str(cls.__module__).partition(".")[0] not in _GENERATORS:
         with suppress(Exception):  # a subclass may run any code
@@ -155,7 +157,7 @@ def _order_of(value: Any, package: str, seen: dict[int, tuple[object, bytes]]) -
         if kind_of(type(value)).shape is Shape.SET:
             hashes = sorted(_order_of(each, package, dict(seen)) for each in value)
         else:
-            own = () if is_third_party(value, package) else parts_of(value)
+            own = () if is_third_party(value, package) else program_parts(value)
             hashes = [
                 _order_of(each, package, seen) for each in (*own, *content_of(value, package))
             ]

@@ -1,4 +1,4 @@
-"""Counts only the code of default factories in a program's number (V3).
+"""Counts only the code of default factories in a program's number.
 
 The member that receives a call computes its defaults, so a factory may read values of its host, as
 ``lambda: POD`` does. Its variables therefore count as None, unless they hold further code. A
@@ -13,14 +13,12 @@ from typing import Any
 
 from clusterconsensus.runtime.versions.replay.constants import content_of
 from clusterconsensus.runtime.versions.replay.walk import (
-    is_application_code,
     is_data,
     is_scalar,
-    is_third_party,
-    package_of,
-    parts_of,
+    program_parts,
     reachable,
 )
+from clusterconsensus.util.code_owners import is_application_code, is_third_party, package_of
 
 
 class FactoryFilter:
@@ -39,11 +37,11 @@ class FactoryFilter:
         self._used_otherwise = {id(each): each for each in used}
         """The objects that count entirely, such as a helper that a method calls too."""
 
-    def parts_of(self, value: Any) -> Iterable[Any]:
+    def kept_parts(self, value: Any) -> Iterable[Any]:
         """Return the objects that determine how a value behaves, without a factory's data."""
         kind = type(value)
         if id(value) in self._used_otherwise:
-            return parts_of(value)
+            return program_parts(value)
         if kind is partial:
             keywords = {name: self._mask(each) for name, each in value.keywords.items()}
             return value.func, tuple(map(self._mask, value.args)), keywords
@@ -51,14 +49,14 @@ class FactoryFilter:
             return value.__func__, self._mask(value.__self__)
         if is_application_code(kind) and not issubclass(kind, type):  # a callable object
             return [kind]
-        return parts_of(value, self._mask)
+        return program_parts(value, self._mask)
 
     def _parts_without_factories(self, value: Any) -> Iterable[Any]:
         """Return a value's parts, except the factories that a record declares."""
         is_constructor = type(value) is FunctionType and value.__name__ == "__init__"
         if is_constructor or issubclass(type(value), type):
-            return [each for each in parts_of(value) if id(each) not in self._factories]
-        return parts_of(value)
+            return [each for each in program_parts(value) if id(each) not in self._factories]
+        return program_parts(value)
 
     def _mask(self, value: Any) -> Any:
         """Return the value of a variable, or None if it counts and may differ between hosts."""

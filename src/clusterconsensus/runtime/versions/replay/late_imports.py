@@ -15,11 +15,8 @@ from importlib.util import find_spec, resolve_name
 from types import CodeType, FunctionType, LazyImportType, ModuleType
 from typing import Any
 
-from clusterconsensus.runtime.versions.replay.walk import (
-    LIBRARIES,
-    is_installed_elsewhere,
-    names_in,
-)
+from clusterconsensus.runtime.versions.replay.walk import names_in
+from clusterconsensus.util.code_owners import LIBRARIES, is_installed_elsewhere
 from clusterconsensus.util.lazy_imports import target_of
 
 _IMPORT_NAME = dis.opmap["IMPORT_NAME"]

@@ -6,7 +6,6 @@ The stored checksums of defaults depend on each step, so the types that it knows
 
 import contextlib
 import re
-import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import date, time, timedelta, timezone
@@ -33,10 +32,10 @@ from clusterconsensus.machine import Index, Machine
 from clusterconsensus.machine.atomic.scopes import declared_members
 from clusterconsensus.machine.fields import record_fields
 from clusterconsensus.machine.protection.interception import InheritedMethod, unwrapped
+from clusterconsensus.util.code_owners import is_application_code, is_third_party, package_of
 
 MAX_OBJECTS = 20_000
 MAX_ITEMS = 1_000
-LIBRARIES = sys.stdlib_module_names | {"clusterconsensus", "msgspec", "pydantic", "pydantic_core"}
 _CONSTANTS = (Decimal, Fraction, complex, range, date, time, timedelta, timezone, ZoneInfo)
 """Types whose ``repr`` is their value."""
 _MAPPINGS = (dict, defaultdict, OrderedDict, Counter, MappingProxyType)
@@ -64,17 +63,6 @@ _POINTERS = ("__vectorcalloffset__", "__dictoffset__", "__weaklistoffset__")
 """The members by which a compiled type declares its layout. On an instance, they give addresses."""
 
 
-def is_application_code(owner: Any) -> bool:
-    """Return whether the application defined a class, function or module."""
-    module = owner.__name__ if isinstance(owner, ModuleType) else owner.__module__
-    return str(module).partition(".")[0] not in LIBRARIES
-
-
-def package_of(owner: type) -> str:
-    """Return the top-level package or module that defines a class."""
-    return owner.__module__.partition(".")[0]
-
-
 def without_addresses(text: str) -> str:
     """Return a ``repr`` without the addresses of objects, which differ between processes."""
     return re.sub(r" at 0x[0-9a-f]+", "", text)
@@ -90,7 +78,7 @@ def fingerprint_of(roots: list[Any], owner: type, records: Collection[type] = ()
         records: Classes for which adding an unused field or method must not change the hash. Only
             their names are hashed, and the members that the code found so far mentions.
     """
-    return hash_of(reachable(roots, owner, parts_of, records))
+    return hash_of(reachable(roots, owner, program_parts, records))
 
 
 def hash_of(values: list[Any]) -> bytes:
@@ -155,22 +143,7 @@ def is_constant(value: Any) -> bool:
     return kind in SIMPLE or kind in _CONSTANTS or issubclass(kind, Enum)
 
 
-def is_third_party(value: Any, package: str) -> bool:
-    """Return whether a value belongs to another installed package than the state.
-
-    Such objects, for example metrics, often differ at every start.
-    """
-    owner = value if issubclass(type(value), type | FunctionType) else type(value)
-    name = str(getattr(owner, "__module__", ""))
-    return is_installed_elsewhere(name, getattr(sys.modules.get(name), "__file__", ""), package)
-
-
-def is_installed_elsewhere(module: str, path: object, package: str) -> bool:
-    """Return whether a module with some file belongs to another installed package."""
-    return module.partition(".")[0] != package and "-packages" in str(path)
-
-
-def parts_of(value: Any, mask: Callable[[Any], Any] = lambda each: each) -> Iterator[Any]:
+def program_parts(value: Any, mask: Callable[[Any], Any] = lambda each: each) -> Iterator[Any]:
     """Yield the objects that determine how a value behaves, for a fingerprint of the program.
 
     Those are the items of a container, the code and variables of a function, the members of a

@@ -1,14 +1,12 @@
 """Saves the references within objects, and puts them back into the same objects."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
-from clusterconsensus.codec.kinds import CONTAINERS, MUTABLE_CONTAINERS
+from clusterconsensus.codec.kinds import CONTAINERS, MUTABLE_CONTAINERS, kind_of
 from clusterconsensus.machine.atomic.columns import BulkSaver, Columns, bulk_saver_of
 from clusterconsensus.machine.atomic.layouts import (
     LAYOUTS,
@@ -18,8 +16,6 @@ from clusterconsensus.machine.atomic.layouts import (
     restorer_of,
 )
 from clusterconsensus.machine.atomic.observers import Observer
-
-T = TypeVar("T")
 
 OBJECT_COST = 200
 """The work of saving an object by itself. The unit is one item of a shallow copy, about 5 ns."""
@@ -33,11 +29,11 @@ MIN_BULK = 8
 _restore_dict = restorer_of(dict)
 
 
-class Journal:
+class UndoLog:
     """The steps that undo one call."""
 
-    savepoint: Journal | None = None
-    """While an inner call can be undone by itself, its journal. That saves everything again."""
+    savepoint: UndoLog | None = None
+    """While an inner call can be undone by itself, its undo log. That saves everything again."""
     observers: tuple[Observer, ...] = ()
     """The snapshot or digest that is in progress, if any."""
     is_closed = False
@@ -57,7 +53,7 @@ class Journal:
         """Whether the scan of a table may save items that it has not reached yet."""
         return self.layouts is not LEVEL_10_LAYOUTS
 
-    def save(self, value: T, attribute: str) -> T:
+    def save[T](self, value: T, attribute: str) -> T:
         """Save a value of an attribute and all that it reaches, unless that was done. Return it.
 
         Raises:
@@ -86,16 +82,23 @@ class Journal:
                     if not (references := save_part(each, steps)):
                         continue
                     cost += len(references) * REFERENCE_COST
-                    if atoms.issuperset(map(type, references)):
-                        continue
-                    if len(references) < MIN_BULK:
-                        pending += references
-                    else:
+                    if len(references) >= MIN_BULK:
                         cost += self._save_in_bulk(references, pending)
+                        continue
+                    for reference in references:
+                        if type(reference) not in atoms:
+                            pending.append(reference)
         except TypeError:
             while len(seen) > known_count:  # a second attempt must fail too
                 seen.popitem()
-            raise
+            if layouts.tolerant is None:
+                raise
+            _check_fields(value, layouts)
+            self.layouts = layouts.tolerant
+            try:
+                return self.save(value, attribute)
+            finally:
+                self.layouts = layouts
         self.costs[attribute] = self.costs.get(attribute, 0) + cost
         return value
 
@@ -111,11 +114,13 @@ class Journal:
         cost = 0
         columns = [references]
         for column in columns:  # the list grows
-            kinds: Collection[type] = set(map(type, column)) - layouts.atoms
+            all_kinds = set(map(type, column))
+            kinds: Collection[type] = all_kinds - layouts.atoms
             if len(kinds) > 1:  # all members need the same order
                 kinds = dict.fromkeys(map(type, column))
             for kind in filter(layouts.__getitem__, kinds):
-                group = [each for each in column if type(each) is kind]
+                is_mixed = len(all_kinds) > 1
+                group = [each for each in column if type(each) is kind] if is_mixed else [*column]
                 fields = layouts.frozen_fields.get(kind)
                 if fields and self._hold_only_atoms(group, fields):
                     cost += len(group) * len(fields) * REFERENCE_COST
@@ -149,7 +154,7 @@ class Journal:
             seen.popitem()
         return saved
 
-    def save_flat(self, value: T, attribute: str) -> T:
+    def save_flat[T](self, value: T, attribute: str) -> T:
         """Save a container whose items cannot change, unless that was done. Return it."""
         kind = type(value)
         if kind not in CONTAINERS:
@@ -169,7 +174,7 @@ class Journal:
             self.costs[attribute] = self.costs.get(attribute, 0) + len(items)
         return value
 
-    def show(self, value: T, attribute: str) -> T:
+    def show[T](self, value: T, attribute: str) -> T:
         """Show the observers a value before the call gets or removes it. Return it."""
         for observer in self.observers:
             observer.on_value(value, attribute)
@@ -179,6 +184,18 @@ class Journal:
         """Put back all that was saved from one step on, the latest step first."""
         for restore, target, saved in islice(reversed(self.steps), len(self.steps) - start):
             restore(target, saved)
+
+
+def _check_fields(value: Any, layouts: Layouts) -> None:
+    """Raise ``TypeError`` if a part that a snapshot would have to save is a compiled object."""
+    found = {id(value)}
+    pending = [value]
+    for each in pending:  # the list grows, and keeps the ids in use
+        if layouts[type(each)]:
+            for part in kind_of(type(each)).parts(each):
+                if type(part) not in layouts.atoms and id(part) not in found:
+                    found.add(id(part))
+                    pending.append(part)
 
 
 def reachable(
@@ -193,7 +210,7 @@ def reachable(
             continue
         found.add(id(each))
         yield each
-        if type(each) is not boundary:
+        if boundary is None or boundary not in type(each).__mro__:
             with suppress(TypeError):  # a compiled type shows no references
                 for save_part in layouts[type(each)]:
                     references = save_part(each, [])
