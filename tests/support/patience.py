@@ -4,13 +4,14 @@ import asyncio
 import os
 from collections.abc import Callable
 
-_LOAD = min(6.0, max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1)))
+_MIN_FACTOR = float(os.environ.get("TEST_MIN_BUSY_FACTOR", "1"))
+_LOAD = min(6.0, max(_MIN_FACTOR, os.getloadavg()[0] / (os.cpu_count() or 1)))
 
 BUSY = float(os.environ.get("TEST_BUSY_FACTOR", _LOAD))
 """A factor for timeouts that allows for load on the machine."""
 
 PATIENCE = 40.0 * BUSY
-"""Seconds. Less than the time-out of a test."""
+"""Seconds after which a wait counts as a hang. Less than the time-out of a test."""
 
 
 async def until(condition: Callable[[], object]) -> None:
