@@ -202,6 +202,20 @@ class Recorded:
         await until(lambda: not member.state.fees)
         assert member.state.accounts["bob"].cents == 39
 
+    async def use_forum(self, member):
+        count = self.expected["content"]["count"]
+        assert self.expected["content"] == {
+            "count": 702,
+            "is_linked": True,
+            "last_titles": ["thanks", "reply", "post 99"],
+            "karma": {"ada": 700, "bob": 2},
+            "others": "[Counter({'p': 700, 'r': 1, 't': 1}), "
+            "deque(['post 699', 'reply', 'thanks'], maxlen=3), "
+            "OrderedDict({'thanks': frozendict({'number': 701}), "
+            f"'post 1': frozendict({{'number': 1}})}}), None, {2**70}]",
+        }
+        assert await member.call(type(member.state).write, "welcome", "eve") == count
+
     async def use_store(self, store):
         assert await store.counter("hits").add() == 7
         assert dict(await store.map("prices", int).items()) == {"early": 5, "late": 4}

@@ -161,6 +161,31 @@ async def fill_bank(cluster):
     return await member.read(bank_content)
 
 
+async def fill_forum(cluster):
+    from tests.released_data.forum import CHAIN, forum_class, forum_content
+
+    forum = forum_class(is_converted=False)
+    member = await cluster.start(forum)
+    await member.call(forum.write_all, [(f"post {number}", "ada") for number in range(CHAIN)])
+    await member.call(forum.pin, "post 1")
+    await member.call(forum.contradict_annotations)
+    await cluster.snapshot()
+    await member.call(forum.write, "reply", "bob")
+    await cluster.settle()
+    await cluster.stop("abc")
+
+    forum = forum_class()
+    member = await cluster.start(forum)
+    await member.read(lambda forum: None)
+    await until(lambda: member.status().state_version == 2)
+    await asyncio.sleep(2)  # a release may save the new version in a snapshot
+    await member.call(forum.write_all, [("spam", ""), ("thanks", "bob"), ("zero", "")])
+    with contextlib.suppress(Exception):
+        await member.call(forum.write, "thanks", "eve")  # the index is unique
+    await member.call(forum.pin, "thanks")
+    return await member.read(forum_content)
+
+
 async def start_stores(cluster):
     from clusterconsensus.store import Store
 
@@ -248,7 +273,13 @@ async def fill_store(cluster):
 HELD = []
 """The claims of queue entries, which must not be collected."""
 
-FILLERS = {"custom": fill_custom, "class": fill_class, "bank": fill_bank, "store": fill_store}
+FILLERS = {
+    "custom": fill_custom,
+    "class": fill_class,
+    "bank": fill_bank,
+    "forum": fill_forum,
+    "store": fill_store,
+}
 
 
 async def main(folder, minor):
