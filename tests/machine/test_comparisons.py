@@ -442,7 +442,23 @@ def test_second_start_of_a_changed_build_does_not_regain_the_rank(version, power
     Deployment(1).run(scenario)
 
 
-@pytest.mark.slow
+def corrupt_newest_snapshot(cluster, name):
+    disk = cluster.processes[name]._disk
+    newest = max(path for path in disk.paths() if path.endswith(".snap"))
+    disk.flip(newest, disk.size(newest) - 10, 1)
+
+
+def trust_of(cluster, name):
+    return cluster.processes[name].member._driver.replica.local.trust
+
+
+def recorded_rank(cluster, name):
+    disk = cluster.processes[name]._disk
+    [path] = (path for path in disk.paths() if path.endswith(records.CHECKPOINTS))
+    return max(each.rank for each in records.read(disk, path, list[records.Checkpoint]))
+
+
+@pytest.mark.essential
 def test_replay_from_a_snapshot_before_the_programs_first_start_is_not_certain():
     async def scenario(cluster):
         await cluster.lead("b")
@@ -452,19 +468,59 @@ def test_replay_from_a_snapshot_before_the_programs_first_start_is_not_certain()
             cluster.processes[name].crash(power_share=0)
         await cluster.stop("b")
         await cluster.start("b", COMPATIBLE)
-        trust = cluster.processes["b"].member._driver.replica.local.trust
+        trust = trust_of(cluster, "b")
         assert trust.rank == certain(trust.changed)
         cluster.processes["b"].crash(power_share=0)
-        disk = cluster.processes["b"]._disk
-        newest = max(path for path in disk.paths() if path.endswith(".snap"))
-        disk.flip(newest, disk.size(newest) - 10, 1)
+        corrupt_newest_snapshot(cluster, "b")
         await cluster.start("b", COMPATIBLE)
-        trust = cluster.processes["b"].member._driver.replica.local.trust
+        trust = trust_of(cluster, "b")
         assert trust.rank == likely(trust.changed - 1)
         # A snapshot of this state may follow at once, and the next start would trust the record.
-        [path] = (path for path in disk.paths() if path.endswith(records.CHECKPOINTS))
-        recorded = records.read(disk, path, list[records.Checkpoint])
-        assert max(each.rank for each in recorded) == trust.rank
+        assert recorded_rank(cluster, "b") == trust.rank
+        for name in "ac":
+            await cluster.start(name, FIRST)
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("is_corrupt", [True, False])
+def test_repaired_copy_keeps_its_rank_unless_the_repairs_snapshot_is_corrupt(is_corrupt):
+    async def scenario(cluster):
+        await settle(cluster)
+        corrupt(cluster, "b")
+        await cluster.processes["b"].run(lambda member: member.snapshot())
+        assert await wait_for(lambda: cluster.status("b").repairs, 200)
+        await asyncio.sleep(12)
+        rank = trust_of(cluster, "b").rank
+        changed = trust_of(cluster, "b").changed
+        assert rank >= likely(changed)
+        for name in "abc":
+            cluster.processes[name].crash(power_share=0)
+        if is_corrupt:
+            corrupt_newest_snapshot(cluster, "b")
+        await cluster.start("b", FIRST)
+        assert state_of(cluster, "b").bookings[0].note == ("corrupt" if is_corrupt else "")
+        assert trust_of(cluster, "b").rank == (likely(changed - 1) if is_corrupt else rank)
+        assert recorded_rank(cluster, "b") == trust_of(cluster, "b").rank
+        for name in "ac":
+            await cluster.start(name, FIRST)
+        await asyncio.sleep(20)
+        assert await notes(cluster) == {""}
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.essential
+def test_master_keeps_its_rank_after_a_divergence_that_a_replay_has_corrected():
+    async def scenario(cluster):
+        await settle(cluster, "b")
+        disk, divergence = cluster.processes["b"]._disk, records.Divergence(seq=1)
+        records.write(disk, "/data", records.DIVERGENCE, divergence, sync=True)
+        for name in "abc":
+            cluster.processes[name].crash(power_share=0)
+        await cluster.start("b", FIRST)
+        assert trust_of(cluster, "b").rank == certain(trust_of(cluster, "b").changed)
         for name in "ac":
             await cluster.start(name, FIRST)
 
