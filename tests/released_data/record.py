@@ -14,7 +14,10 @@ from tests.harness.processes import ROOT
 from tests.system.cluster_lifecycle.children import with_source
 from tests.system.cluster_lifecycle.releases import ALL_RELEASES, Release, unpack
 
-RECORDED = dict(enumerate(ALL_RELEASES, 2)) | {17: Release(10, "b16ba6d7")}
+RECORDED = dict(enumerate(ALL_RELEASES, 2)) | {
+    17: Release(10, "b16ba6d7"),
+    18: Release(11, "67ca8456"),
+}
 """The source that wrote each minor's archive. From 0.17.0 on, a release contains its own archive,
 so that source is the commit that set the version."""
 
