@@ -5,6 +5,7 @@ which lists the tests that exceeded the limit. One run proves little, because a 
 for an import or a garbage collection. So each is repeated, and its cheapest run counts.
 """
 
+import math
 import sys
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,8 @@ from tests.support.costs import QUICK_SECONDS, cpu_seconds, must_be_quick
 from tools.mutation.runner import forked, run_tests
 
 RUNS = 4
+PASSES = 3
+"""A shared CPU can be slow for seconds, so a test that stays costly runs again after the others."""
 REFERENCE_SECONDS = 0.03
 """The time of the work in ``slowness`` on an idle 2 GHz Xeon."""
 
@@ -54,14 +57,16 @@ class Repeater:
     def pytest_runtestloop(self, session):
         if session.testsfailed:
             pytest.exit("failed to collect the tests", 2)
-        for item in session.items:
-            if item.nodeid not in self.names or not must_be_quick(item):
-                continue
-            with forked(partial(self.measure, item)) as pipe:
-                seconds = pipe.recv()
-            if seconds >= QUICK_SECONDS:
-                self.has_found_any = True
-                print(f"{item.nodeid} took {seconds:.2f} s of CPU time", flush=True)
+        listed = [item for item in session.items if item.nodeid in self.names]
+        costly = dict.fromkeys(filter(must_be_quick, listed), math.inf)
+        for _ in range(PASSES):
+            for item in costly:
+                with forked(partial(self.measure, item)) as pipe:
+                    costly[item] = min(costly[item], pipe.recv())
+            costly = {item: seconds for item, seconds in costly.items() if seconds >= QUICK_SECONDS}
+        for item, seconds in costly.items():
+            print(f"{item.nodeid} took {seconds:.2f} s of CPU time", flush=True)
+        self.has_found_any = bool(costly)
         return True
 
 
