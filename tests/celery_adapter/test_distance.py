@@ -227,6 +227,7 @@ async def test_early_messages_return_with_the_others(cluster, end):
     assert flags == [True] * 4 + [False] * 5
 
 
+@pytest.mark.slow_with(limit=[16])
 @pytest.mark.costly(2)
 @in_virtual_time
 @pytest.mark.parametrize("is_late", [False, True])

@@ -155,6 +155,7 @@ def test_datetime_from_the_command_keeps_its_offset(served):
     run(scenario())
 
 
+@pytest.mark.essential
 def test_call_whose_response_is_lost_takes_effect_once(served, monkeypatch):
     async def lossy(self, address, endpoint, *arguments, **options):
         nonlocal losses

@@ -203,6 +203,7 @@ def test_commands_change_membership_and_transfer_mastership(
     run(run_all())
 
 
+@pytest.mark.slow
 def test_backup_from_running_member_is_private_durable_and_restorable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: Command
 ) -> None:

@@ -194,6 +194,7 @@ def test_failed_download_starts_again_at_the_next_member(fault, tmp_path, monkey
     assert main(["snapshot", "inspect", f"{tmp_path}/backups/1"]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", CASES)
 def test_save_reports_each_member_if_all_downloads_fail(fault, tmp_path, monkeypatch, capsys):
     respond, status, reason = FAULTS[fault]

@@ -45,7 +45,7 @@ async def join(kind, cluster, directory, address, copy_to=None):
         return count
 
 
-@pytest.mark.costly(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["restore", "recover"])
 @pytest.mark.parametrize("source", ["stopped", "killed"])
 @pytest.mark.parametrize(("kind", "expected"), [("class", "lobby"), ("store", "store")])

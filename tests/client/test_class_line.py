@@ -64,6 +64,7 @@ async def test_concurrent_calls_share_a_group_and_keep_their_own_results(shops, 
     assert len(shops.groups) <= 2
 
 
+@pytest.mark.slow
 @any_member
 @with_shops
 async def test_errors_on_a_line_equal_those_over_http(shops, names):
@@ -95,6 +96,7 @@ async def test_errors_on_a_line_equal_those_over_http(shops, names):
     assert on_line[5][0] is QueryError
 
 
+@pytest.mark.slow
 @with_shops
 async def test_unset_fields_and_computed_defaults_survive_the_line(shops):
     await shops.start()
@@ -117,6 +119,7 @@ async def test_unset_fields_and_computed_defaults_survive_the_line(shops):
     assert not shops.http
 
 
+@pytest.mark.slow
 @with_shops
 async def test_call_that_the_member_rejects_spares_its_neighbours(shops):
     def add(self, seconds: str) -> int:
@@ -218,6 +221,7 @@ async def test_calls_whose_responses_are_lost_are_applied_once(shops):
     assert (member.state.total, sum(shops.groups), shops.http) == (10, 10, ["submit"] * 10)
 
 
+@pytest.mark.slow
 @with_shops
 async def test_timeout_and_retry_of_one_call_spare_its_neighbours(shops):
     member = await shops.start()
@@ -249,6 +253,7 @@ async def test_pause_of_a_member_opens_no_connection(shops):
     assert (relay.connections, shops.http) == (connections, [])
 
 
+@pytest.mark.slow
 @with_shops
 async def test_call_cancelled_before_it_has_a_number_is_never_sent(shops):
     member = await shops.start()
@@ -333,6 +338,7 @@ async def test_line_has_the_permissions_of_its_certificate(shops, permission):
     assert member.state.total == total
 
 
+@pytest.mark.slow
 @with_shops
 async def test_proxy_sees_every_request(shops):
     def forward(data):
@@ -348,7 +354,8 @@ async def test_proxy_sees_every_request(shops):
     assert (sum(seen), sum(upgrades), shops.groups) == (total, 1, [])
 
 
-@pytest.mark.parametrize("threads", [1, pytest.param(20, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("threads", [1, 20])
 @with_shops
 async def test_threads_of_a_blocking_client_get_their_own_results_in_one_session(shops, threads):
     def work(first):
@@ -370,6 +377,7 @@ async def test_threads_of_a_blocking_client_get_their_own_results_in_one_session
     assert threads > 1 or not shops.http
 
 
+@pytest.mark.slow
 @with_shops
 async def test_blocking_calls_accept_an_endless_timeout(shops):
     member = await shops.start()
@@ -407,6 +415,7 @@ async def test_result_of_a_query_does_not_wait_for_later_slow_queries(shops):
     assert runs_before_writes == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.slow
 @with_shops
 async def test_context_variable_that_a_default_sets_reaches_no_other_request(shops):
     def trace(self, traced: dict) -> str:

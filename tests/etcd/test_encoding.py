@@ -23,6 +23,7 @@ from clusterconsensus.store.model.operations import (
 from tests.harness.commands import run_process
 
 
+@pytest.mark.slow
 def test_descriptor_set_matches_the_proto_file(tmp_path):
     schema = Path(messages.__file__).parent
     protoc = [sys.executable, "-m", "grpc_tools.protoc", f"-I{schema}", f"-o{tmp_path}/set"]

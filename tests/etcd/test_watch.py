@@ -119,6 +119,7 @@ def test_invalid_and_compacted_watches_leave_the_stream_open(tmp_path, monkeypat
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fragment", "expected"), [(True, [2, 2, 1]), (False, [5])])
 def test_large_revision_is_fragmented_only_on_request(tmp_path, fragment, expected):
     async def main():

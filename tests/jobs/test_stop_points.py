@@ -97,6 +97,7 @@ def test_loops_of_all_kinds_are_stopped_at_once_and_leave_their_blocks(pool):
     assert not any(sys.monitoring.get_local_events(tool, each.__code__) for each in jobs)
 
 
+@pytest.mark.slow
 def test_function_is_stopped_again_and_never_with_global_events(pool, monkeypatch):
     monkeypatch.setattr(sys.monitoring, "set_events", None)
     monkeypatch.setattr(sys.monitoring, "restart_events", None)

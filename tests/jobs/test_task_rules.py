@@ -346,6 +346,7 @@ async def test_wait_ends_when_the_entry_is_removed_and_a_cancelled_wait_changes_
         await waiting
 
 
+@pytest.mark.slow_with(runs=[5])
 @in_virtual_time
 @pytest.mark.parametrize(("max_tries", "runs"), [(1, 1), (2, 3), (5, 5), (50, 5)])
 async def test_task_that_kills_its_workers_fails(cluster, max_tries, runs):

@@ -58,6 +58,7 @@ def test_old_orders_keep_their_currency_through_later_defaults():
     Shops("a", shop(ORDER, 1)).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", EDITS)
 def test_added_field_keeps_its_exact_value(edit):
     async def scenario(shops):
@@ -96,6 +97,7 @@ UNLOGGED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", UNLOGGED)
 def test_only_voter_saves_added_values_before_its_start_returns(edit):
     def fail_in_snapshot(operation, path):
@@ -155,6 +157,7 @@ async def restart_without_new_files(shops, version, code=errno.ENOSPC, files=("s
     await shops.on("a", Participant.start)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "error"), [(errno.ENOSPC, DiskFullError), (errno.EIO, StorageError)]
 )
@@ -193,6 +196,7 @@ UNSAVED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", UNSAVED)
 def test_next_default_is_refused_until_a_snapshot_has_saved_the_first(edit):
     async def scenario(shops):

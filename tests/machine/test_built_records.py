@@ -112,6 +112,7 @@ HARMFUL = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("large_state")
 @pytest.mark.parametrize("edit", HARMFUL)
 def test_only_voter_refuses_a_changed_default_until_it_has_a_snapshot(edit):

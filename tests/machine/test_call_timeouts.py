@@ -69,6 +69,7 @@ async def caller_of(kind, directory, files):
             yield caller
 
 
+@pytest.mark.slow_with(kind=["blocking client"])
 @pytest.mark.parametrize(
     "kind", ["participant", "blocking participant", "client", "blocking client"]
 )

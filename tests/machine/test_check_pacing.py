@@ -128,6 +128,7 @@ def test_slow_confirmation_counts_towards_the_wait_for_a_check(with_member, chec
     with_member(test)
 
 
+@pytest.mark.slow
 def test_many_waiting_reads_delay_no_checked_one_and_end_if_cancelled_or_closed(
     with_member, checks
 ):

@@ -129,8 +129,8 @@ def test_edit_of_a_constant_changes_the_program(form):
     assert program(1, False) == program(1, True) != program(2, False)
 
 
+@pytest.mark.slow
 @pytest.mark.search
-@pytest.mark.costly(2)
 @each_form
 def test_read_returns_a_copy_and_a_client_gets_the_same_value(form, tmp_path):
     annotation, make = declared(form)

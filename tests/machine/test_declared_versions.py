@@ -203,6 +203,7 @@ def test_version_rises_only_to_the_lowest_that_a_member_has():
     Deployment(1).run(scenario)
 
 
+@pytest.mark.essential
 def test_cluster_without_changes_can_roll_back_until_the_last_member_is_updated():
     async def scenario(cluster):
         await cluster.deploy("a", DECLARED[2])
@@ -214,6 +215,7 @@ def test_cluster_without_changes_can_roll_back_until_the_last_member_is_updated(
     Deployment(1).run(scenario)
 
 
+@pytest.mark.slow_with(names=["ab", "abc"])
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
 def test_first_change_of_a_cluster_has_the_declared_version(tmp_path, names):
     async def main():
@@ -396,6 +398,7 @@ def test_custom_state_declares_a_version(tmp_path, transport):
     run(main())
 
 
+@pytest.mark.slow
 def test_restored_backup_keeps_the_version(tmp_path):
     async def start(directory, state):
         async with Participant(

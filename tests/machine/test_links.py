@@ -105,6 +105,7 @@ def test_replies_that_refer_to_their_parents_are_saved_once(kind):
     assert graph(restarted(machine).value) == graph(machine.value)
 
 
+@pytest.mark.slow_with(step=[10])
 @pytest.mark.parametrize("kind", LINKABLE)
 @pytest.mark.parametrize("step", [10, 4_000])
 def test_random_graph_with_cycles_is_restored_exactly(monkeypatch, kind, step):

@@ -167,6 +167,7 @@ def test_returned_record_can_get_a_field_during_a_deploy(tmp_path, record):
     run(main())
 
 
+@pytest.mark.slow
 def test_call_made_before_the_first_election_keeps_its_signature(tmp_path):
     app = version(*RETURNS_ORDERS)
 

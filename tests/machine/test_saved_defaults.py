@@ -128,6 +128,7 @@ def test_new_hosts_keep_the_values_of_a_renamed_record_and_an_attribute(is_saved
     Shops("abc", shop(source, 1, more=VAT)).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_fresh", [False, True], ids=["directory", "listener"])
 def test_backup_keeps_its_values_in_the_next_class_without_a_warning(is_fresh, caplog):
     async def scenario(shops):
@@ -196,6 +197,7 @@ def test_copy_with_a_changed_default_is_saved_only_after_its_comparison(captures
     Shops("abc", shop(ORDER, 2)).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
 def test_rollback_loads_saved_defaults_that_their_annotation_converts(kind):
     async def scenario(shops):
@@ -209,6 +211,7 @@ def test_rollback_loads_saved_defaults_that_their_annotation_converts(kind):
     Shops("a", shop(source, 1)).run(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dataclass", "struct", "model"])
 @pytest.mark.parametrize(
     "field", ["fee: Decimal = made(lambda: Decimal(3))", "payer: Payer = made(lambda: Payer(7))"]

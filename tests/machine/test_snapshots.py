@@ -113,6 +113,7 @@ def through_versions(first, *others):
     return first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("annotation", "typo", "fixed"),
     [

@@ -52,6 +52,7 @@ def test_timer_survives_a_failover_and_a_power_failure(victims):
     simulated(scenario)
 
 
+@pytest.mark.slow
 def test_master_with_a_fast_clock_makes_no_early_call():
     async def scenario(cluster):
         master = cluster.machines["a"]

@@ -325,6 +325,7 @@ async def test_custom_state_submits_and_restarts(page, capsys):
         assert await third.submit(["plum", 1]) == 8
 
 
+@pytest.mark.slow
 @examples_of("disk")
 def test_state_on_disk_resumes_and_rebuilds(page, capsys, caplog):
     caplog.set_level("INFO", "clusterconsensus")

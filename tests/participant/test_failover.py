@@ -212,6 +212,7 @@ def test_an_election_may_be_started_when_the_master_is_gone(tmp_path: Path) -> N
     run(main())
 
 
+@pytest.mark.slow
 @no_task_raises("TcpTransport._connect")
 def test_election_without_majority_times_out(tmp_path: Path) -> None:
     async def main() -> None:

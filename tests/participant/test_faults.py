@@ -103,6 +103,7 @@ def test_full_disk_on_one_member_does_not_stop_cluster(tmp_path: Path, place: st
     run(main())
 
 
+@pytest.mark.slow
 def test_member_with_full_disk_can_be_added_once_space_is_freed(tmp_path: Path) -> None:
     async def main() -> None:
         async with cluster(tmp_path, "a", settings=SMALL) as held:

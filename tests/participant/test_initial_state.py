@@ -84,6 +84,7 @@ def warnings_of(caplog, text):
 # -- restarts
 
 
+@pytest.mark.slow
 @SIZES
 def test_restart_without_a_later_snapshot_applies_each_change_once(tmp_path, size):
     async def main():
@@ -111,6 +112,7 @@ async def join_cluster_without_initial_state(members, state):
     assert files_of(members, "b") == ["initial.snap"]
 
 
+@pytest.mark.slow
 def test_member_installs_its_own_initial_state_if_the_log_has_none(tmp_path):
     async def main():
         async with cluster(tmp_path, settings=LOG_ONLY) as members:
@@ -158,6 +160,7 @@ def test_recovered_directory_keeps_the_initial_state_of_its_source(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("founder", [Unsaved(), Counted(10), Counted(MAX_ENTRY_BYTES)])
 def test_restored_backup_begins_from_a_snapshot(tmp_path, founder):
     async def main():
@@ -260,6 +263,7 @@ class Wordy(Zipped):
             raise ValueError(f"{source}: {error}") from None
 
 
+@pytest.mark.slow_with(names=["ab"])
 @pytest.mark.parametrize(
     ("kind", "parse"),
     [(Lines, int), (Lines, str), (Zipped, int), (Wordy, int)],
@@ -493,6 +497,7 @@ class Trickle(io.RawIOBase):
         return self._data.read(min(size, 5_000))
 
 
+@pytest.mark.slow
 @SIZES
 @pytest.mark.parametrize("wrap", [bytes, Trickle])
 def test_given_snapshot_reaches_new_members_and_survives_a_restart(tmp_path, size, wrap):

@@ -534,6 +534,7 @@ def test_state_survives_full_cluster_restart(tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.slow
 def test_restarted_single_member_applies_whole_log_before_first_read(tmp_path: Path) -> None:
     """C-54."""
 

@@ -60,6 +60,7 @@ async def check(member: Participant[Book], submit: Submit) -> None:
     assert len(member.state.history) == 2
 
 
+@pytest.mark.slow_with(kind=["grpc"])
 @pytest.mark.parametrize("kind", ["admin", "http", "grpc"])
 @pytest.mark.usefixtures("without_collections")
 def test_deeply_nested_change_is_rejected_and_member_keeps_running(

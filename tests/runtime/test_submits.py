@@ -642,6 +642,7 @@ def grown() -> tuple[Bench, list[asyncio.Future[bytes]]]:
     return bench, futures
 
 
+@pytest.mark.slow
 def test_slow_large_changes_are_sent_only_once() -> None:
     async def main() -> None:
         bench, futures = grown()

@@ -342,6 +342,7 @@ def test_a_snapshot_file_can_be_restored_too() -> None:
     assert len(list(log_entries(NEW, files))) == 2
 
 
+@pytest.mark.slow
 def test_large_history_is_restored_in_multiple_batches() -> None:
     files = made(last=7, commit=7)
     journal = open_journal(files)

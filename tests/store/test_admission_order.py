@@ -43,6 +43,7 @@ async def test_readers_wait_only_for_earlier_writers(cluster, kinds):
         await check([create[kind]("name") for kind in kinds], departures, admitted)
 
 
+@pytest.mark.slow_with(limit=[MAX_BLOCKERS + 1])
 @in_virtual_time
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("limit", [1, 2, MAX_BLOCKERS + 1])

@@ -85,6 +85,7 @@ async def test_entry_that_the_same_store_has_claimed_ahead_is_cancelled(cluster)
     assert await keys(store) == []
 
 
+@pytest.mark.slow
 @in_virtual_time
 @pytest.mark.parametrize("delay", [0, 0.004])
 async def test_race_with_a_claim_has_one_winner(cluster, delay):

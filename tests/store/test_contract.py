@@ -41,6 +41,7 @@ async def queued(setup, prefix, work):
     return task
 
 
+@pytest.mark.essential
 @pytest.mark.slow_with(kind=["blocking"])
 @pytest.mark.sample(2, "kind")
 @on(*contract.ALL)
@@ -60,6 +61,7 @@ async def test_locks_admit_one_waiter_at_a_time_in_order(setup):
         assert order == [0, 1, 2]
 
 
+@pytest.mark.essential
 @pytest.mark.sample(2, "kind")
 @on(*contract.ALL)
 async def test_readers_share_until_a_writer_waits(setup):

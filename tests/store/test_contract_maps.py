@@ -17,7 +17,7 @@ class Offer(pydantic.BaseModel):
     ends: date = date(2030, 1, 1)
 
 
-@pytest.mark.sample(2, "kind")
+@pytest.mark.slow
 @on(*contract.ALL)
 async def test_mirror_follows_its_map_until_it_is_closed(setup):
     values = setup.other.map("x", int)

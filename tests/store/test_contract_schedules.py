@@ -38,7 +38,7 @@ async def test_runners_share_ticks_and_release_on_break_or_error(setup):
         assert values == sorted(set(values))
 
 
-@pytest.mark.sample(1, "kind")
+@pytest.mark.slow
 @on(*contract.ALL)
 async def test_claim_times_out_and_reports_a_loss(setup):
     async def lose():

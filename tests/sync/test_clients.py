@@ -36,6 +36,7 @@ def test_program_exits_silently_and_leaves_no_lock(tmp_path, name):
         assert store.lock("job").contenders() == []
 
 
+@pytest.mark.slow
 def test_client_connects_on_first_use_and_stays_closed_until_started(tmp_path):
     with served(tmp_path) as (_, address):
         thread = sync.LoopThread()

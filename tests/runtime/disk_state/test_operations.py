@@ -135,6 +135,7 @@ def test_backup_and_inspection_cover_the_log_and_keep_the_bookmark(tmp_path, cap
     run(main())
 
 
+@pytest.mark.slow
 def test_recover_leaves_no_bookmark_in_either_directory(tmp_path, caplog):
     async def main():
         async with stopped(tmp_path) as members:

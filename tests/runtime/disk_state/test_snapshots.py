@@ -188,6 +188,7 @@ class Doubling(Ledger):
         return super().apply(2 * change, context)
 
 
+@pytest.mark.essential
 def test_changed_class_takes_a_snapshot_before_its_start_returns(tmp_path):
     async def main():
         async with stopped(tmp_path) as members:

@@ -178,6 +178,7 @@ def test_member_resumes_after_it_has_installed_a_snapshot(tmp_path, engine):
     run(main())
 
 
+@pytest.mark.slow
 def test_member_resumes_beyond_the_commit_that_its_journal_records(tmp_path):
     async def main():
         async with running(tmp_path, "ab", make_state=SqliteRows) as members:
@@ -248,6 +249,7 @@ def test_replay_is_committed_in_parts_without_a_bookmark(tmp_path):
     state.close()
 
 
+@pytest.mark.slow
 def test_writes_of_the_callback_after_a_restore_are_committed(tmp_path):
     class Restored(SqliteRows):
         def on_cluster_restored(self, floor):
@@ -329,6 +331,7 @@ def test_state_is_rebuilt_unless_its_bookmark_is_of_the_last_run(tmp_path, caplo
     assert reason in rebuild_reason(caplog)
 
 
+@pytest.mark.slow
 def test_files_behind_the_snapshot_are_rebuilt(tmp_path, caplog):
     async def main():
         async with running(tmp_path, make_state=SqliteRows) as members:

@@ -98,6 +98,7 @@ def test_empty_outbox_is_not_scanned_despite_other_calls(scans):
     simulate(scenario, names="ab")
 
 
+@pytest.mark.slow
 def test_follower_scans_once_in_each_tick_however_many_calls_it_applies(scans):
     async def scenario(members):
         await members["a"].call(Shop.order, "x")

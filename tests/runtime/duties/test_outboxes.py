@@ -89,6 +89,7 @@ def test_retried_item_names_its_last_failure_during_the_next_attempt(caplog):
     simulate(scenario, charge)
 
 
+@pytest.mark.slow
 def test_retry_that_is_overdue_replaces_the_last_failure():
     attempts = iter([fail, taking(1000)])
 

@@ -24,6 +24,7 @@ async def admitted(waiters):
     return [task.done() and not task.cancelled() and task.result() for _, task in waiters]
 
 
+@pytest.mark.slow_with(remote=[True], count=[WORTH_INDEXING + 4])
 @pytest.mark.costly(6)
 @pytest.mark.parametrize("nested", [0, 1, 2 * WORTH_INDEXING])
 @pytest.mark.parametrize("count", [4, WORTH_INDEXING + 4])

@@ -95,6 +95,7 @@ async def command(name, timeout=PATIENCE):
         assert (await client.status())["cluster"] == "store"
 
 
+@pytest.mark.slow
 def test_clients_leave_a_frozen_first_address(tmp_path, dns):
     async def main():
         async with member(tmp_path) as (store, address), Front() as frozen:

@@ -46,6 +46,7 @@ def worker(tmp_path, monkeypatch):
     stop_member(Path(variable[1]).expanduser())
 
 
+@pytest.mark.slow
 def test_two_workers_share_a_store(worker):
     with worker() as first, worker() as second:
         first.put("key", "value", timeout=PATIENCE)

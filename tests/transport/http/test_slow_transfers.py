@@ -155,6 +155,7 @@ def test_response_is_kept_while_its_client_reads(
     run(serve())
 
 
+@pytest.mark.essential
 @either
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the progress")
 @pytest.mark.parametrize("kind", ["keep-alive", "close"])
