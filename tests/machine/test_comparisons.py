@@ -442,10 +442,10 @@ def test_second_start_of_a_changed_build_does_not_regain_the_rank(version, power
     Deployment(1).run(scenario)
 
 
-def corrupt_newest_snapshot(cluster, name):
+def corrupt_snapshot(cluster, name, choose):
     disk = cluster.processes[name]._disk
-    newest = max(path for path in disk.paths() if path.endswith(".snap"))
-    disk.flip(newest, disk.size(newest) - 10, 1)
+    chosen = choose(path for path in disk.paths() if "/snapshot-" in path)
+    disk.flip(chosen, disk.size(chosen) - 10, 1)
 
 
 def trust_of(cluster, name):
@@ -471,7 +471,7 @@ def test_replay_from_a_snapshot_before_the_programs_first_start_is_not_certain()
         trust = trust_of(cluster, "b")
         assert trust.rank == certain(trust.changed)
         cluster.processes["b"].crash(power_share=0)
-        corrupt_newest_snapshot(cluster, "b")
+        corrupt_snapshot(cluster, "b", max)
         await cluster.start("b", COMPATIBLE)
         trust = trust_of(cluster, "b")
         assert trust.rank == likely(trust.changed - 1)
@@ -485,7 +485,7 @@ def test_replay_from_a_snapshot_before_the_programs_first_start_is_not_certain()
 
 @pytest.mark.essential
 @pytest.mark.parametrize("is_corrupt", [True, False])
-def test_repaired_copy_keeps_its_rank_unless_the_repairs_snapshot_is_corrupt(is_corrupt):
+def test_repaired_copy_is_trusted_unless_the_repairs_snapshot_is_corrupt(monkeypatch, is_corrupt):
     async def scenario(cluster):
         await settle(cluster)
         corrupt(cluster, "b")
@@ -493,19 +493,23 @@ def test_repaired_copy_keeps_its_rank_unless_the_repairs_snapshot_is_corrupt(is_
         assert await wait_for(lambda: cluster.status("b").repairs, 200)
         await asyncio.sleep(12)
         rank = trust_of(cluster, "b").rank
-        changed = trust_of(cluster, "b").changed
-        assert rank >= likely(changed)
+        assert rank >= likely(trust_of(cluster, "b").changed)
         for name in "abc":
             cluster.processes[name].crash(power_share=0)
         if is_corrupt:
-            corrupt_newest_snapshot(cluster, "b")
+            corrupt_snapshot(cluster, "b", max)
+        treat_as_large(monkeypatch)
         await cluster.start("b", FIRST)
         assert state_of(cluster, "b").bookings[0].note == ("corrupt" if is_corrupt else "")
-        assert trust_of(cluster, "b").rank == (likely(changed - 1) if is_corrupt else rank)
+        assert trust_of(cluster, "b").rank == (0 if is_corrupt else rank)
         assert recorded_rank(cluster, "b") == trust_of(cluster, "b").rank
-        for name in "ac":
-            await cluster.start(name, FIRST)
-        await asyncio.sleep(20)
+        await cluster.start("c", FIRST)
+        await asyncio.sleep(4)
+        await cluster.lead("b")
+        await cluster.book("b", is_checked=False)
+        await asyncio.sleep(150)
+        await cluster.start("a", FIRST)
+        await asyncio.sleep(60)
         assert await notes(cluster) == {""}
 
     Deployment(1).run(scenario)
@@ -515,10 +519,16 @@ def test_repaired_copy_keeps_its_rank_unless_the_repairs_snapshot_is_corrupt(is_
 def test_master_keeps_its_rank_after_a_divergence_that_a_replay_has_corrected():
     async def scenario(cluster):
         await settle(cluster, "b")
-        disk, divergence = cluster.processes["b"]._disk, records.Divergence(seq=1)
+        for _ in range(2):
+            await cluster.processes["b"].run(lambda member: member.snapshot())
+            await cluster.book("b")
+        await asyncio.sleep(1)
+        divergence = records.Divergence(trust_of(cluster, "b").changed)
+        disk = cluster.processes["b"]._disk
         records.write(disk, "/data", records.DIVERGENCE, divergence, sync=True)
         for name in "abc":
             cluster.processes[name].crash(power_share=0)
+        corrupt_snapshot(cluster, "b", min)  # the start does not need it
         await cluster.start("b", FIRST)
         assert trust_of(cluster, "b").rank == certain(trust_of(cluster, "b").changed)
         for name in "ac":
