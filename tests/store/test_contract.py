@@ -211,13 +211,16 @@ async def test_counter_reports_its_time_left_and_is_reset(setup):
     assert await limit.seconds_left() == await total.seconds_left() == 0
     await setup.other.counter("x", ttl=300).add(5)
     await total.add()
-    assert 200 < await limit.seconds_left() < 300
+    assert 200 < await limit.seconds_left() <= 300
+    async with asyncio.timeout(PATIENCE):  # a logged deadline may be a little later than the TTL
+        while await limit.seconds_left() == 300:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
     assert await total.seconds_left() == float("inf")
     for counter in (limit, total, total):
         await counter.reset()
         assert await counter.value() == await counter.seconds_left() == 0
     assert await limit.add() == 1
-    assert 500 < await limit.seconds_left() < 600
+    assert 500 < await limit.seconds_left() <= 600
     await limit.reset()
     with pytest.raises(InvalidOperationError, match="limit"):
         await setup.store.counter("x" * 2**21).seconds_left()
