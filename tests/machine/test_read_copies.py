@@ -228,6 +228,13 @@ def test_view_or_iterator_shows_the_moment_of_its_read(name):
     assert result == expected or (name != "proxy" and list(result) == list(expected))
 
 
+def test_view_of_a_bytearray_shows_the_moment_of_its_read():
+    data = bytearray(b"abc")
+    result = copy_of_result(memoryview(data)[1:], Bank())
+    data[:] = b"longer"  # a view that is still open would forbid that
+    assert result == b"bc"
+
+
 def test_groups_of_an_iterator_keep_their_items():
     groups = copy_of_result(itertools.groupby([[1], [2], [3, 4]], len), Bank())
     assert [(key, list(each)) for key, each in groups] == [(1, [[1], [2]]), (2, [[3, 4]])]

@@ -55,6 +55,13 @@ class Room(NamedTuple):
     number: int
 
 
+def test_lookup_is_printed_and_copied_as_a_dict_in_its_order():
+    found = filled("b", "a").by_value()
+    assert repr(found) == "{1: 'a', 0: 'b'}"
+    for copied in (copy.deepcopy(found), pickle.loads(pickle.dumps(found))):
+        assert (type(copied), list(copied.items())) == (dict, [(1, "a"), (0, "b")])
+
+
 def test_one_argument_is_one_part_even_if_it_is_a_tuple():
     room, may = Room("harbour", 12), date(2030, 5, 1)
     rooms = filled((Room("harbour", 13), may), (room, date(2030, 6, 1)), (room, may))

@@ -80,6 +80,25 @@ def test_index_follows_the_changes_of_a_restore_callback():
     assert list(holds.ending()) == [0, 1]
 
 
+class LateHolds(Holds, version=2, atomic_since=2):
+    def shorten(self, seat: int) -> None:
+        self.holds[seat].until = 1
+        raise ValueError("half done")
+
+
+def test_index_follows_a_failed_call_that_a_replay_does_not_undo():
+    holds = LateHolds()
+    guard_indexes(holds)
+    holds.hold(0, 2, 5)
+    assert list(holds.ending()) == [0, 1]
+    guard = Guard(holds, bool)
+    guard.runner.tries_views = True
+    context = Context(1, 0, 0.0, 0, level=11, version=1)
+    with pytest.raises(ValueError, match="half done"):
+        guard.apply(["shorten", [1], {}], context, b"", verify=False)
+    assert list(holds.ending()) == [1, 0]
+
+
 def users(version=1, **indexes):
     """Return a class with some indexes, each given as the arguments of ``Index``."""
 
