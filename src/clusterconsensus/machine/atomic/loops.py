@@ -191,7 +191,7 @@ class Failure(NamedTuple):
     last_number: int
     """The number of the last inner call within that call."""
     draws: Draws
-    """What the context had given when it ended."""
+    """The ids and random numbers that were drawn until that call ended."""
     looped_sets: Mapping[int, Any]
     """By their ids, the sets that it changed during a loop."""
 

@@ -21,7 +21,7 @@ _UNKNOWN = sentinel("_UNKNOWN")
 
 
 class _Checks:
-    """What the lookups in one index have found out."""
+    """The results of the checks that lookups in one index have made."""
 
     __slots__ = ("cost", "known", "moved_count", "patience", "resting", "rows", "watch_count")
 

@@ -43,7 +43,7 @@ _TOO_MANY = "the variables that the class's code uses hold more than {:,} values
 
 
 class Names(NamedTuple):
-    """What a function, or one that is nested in it, refers to by name."""
+    """The names that a function and its nested functions use."""
 
     variables: set[str]
     modules: set[str]
@@ -81,7 +81,7 @@ class OutsideObjects:
         self._views: list[Collection[Any]] = [self._roots]
         self._holders: list[Any] = []
         self._content: list[Any] = []
-        """What the views and holders had after the last search."""
+        """The content of the views and holders after the last search."""
 
     def update(self) -> None:
         """Search again, unless no variable has changed.

@@ -4,7 +4,7 @@ A stream lasts only while the member can prove that it is current, by a lineariz
 streams share. Each proof becomes a heartbeat. If one fails, the stream ends with that error, and
 the client resumes at another member.
 
-A heartbeat may be delayed on its way, so it states when its proof began. The member converts that
+A heartbeat may be delayed in transit, so it states when its proof began. The member converts that
 time to the client's clock, of which each request carries a reading.
 """
 
