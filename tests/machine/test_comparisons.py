@@ -515,6 +515,47 @@ def test_repaired_copy_is_trusted_unless_the_repairs_snapshot_is_corrupt(monkeyp
     Deployment(1).run(scenario)
 
 
+async def lose_the_repair_of_a_right_snapshot(cluster):
+    await cluster.processes["b"].run(lambda member: member.snapshot())
+    await cluster.book("a")
+    await asyncio.sleep(1)
+    corrupt(cluster, "b")
+    assert await wait_for(lambda: cluster.status("b").repairs, 200)
+    await asyncio.sleep(12)
+    cluster.processes["b"].crash(power_share=0)
+    corrupt_snapshot(cluster, "b", max)
+
+
+@pytest.mark.essential
+def test_right_copy_from_before_a_repair_helps_to_outvote_a_corrupt_master():
+    async def scenario(cluster):
+        await settle(cluster)
+        await lose_the_repair_of_a_right_snapshot(cluster)
+        corrupt(cluster, "a")
+        await cluster.start("b", FIRST)
+        await asyncio.sleep(200)
+        assert await notes(cluster) == {""}
+
+    Deployment(1).run(scenario)
+
+
+@pytest.mark.essential
+def test_one_match_ends_the_whole_comparisons_of_a_copy_from_before_a_repair():
+    async def scenario(cluster):
+        await settle(cluster)
+        await cluster.deploy("b", DECLARED[2])
+        await asyncio.sleep(5)
+        await lose_the_repair_of_a_right_snapshot(cluster)
+        await cluster.start("b", DECLARED[2])
+        driver = cluster.processes["b"].member._driver
+        local, replay = driver.replica.local, driver.reconciler._replay
+        assert (local.build.is_undeclared, replay.needs_comparison()) == (True, True)
+        assert await wait_for(lambda: not local.build.is_undeclared, 100)
+        assert not replay.needs_comparison()
+
+    Deployment(1).run(scenario)
+
+
 @pytest.mark.essential
 def test_master_keeps_its_rank_after_a_divergence_that_a_replay_has_corrected():
     async def scenario(cluster):
