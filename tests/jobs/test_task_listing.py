@@ -1,6 +1,7 @@
 """``Jobs.results``, and what operators see of tasks."""
 
 import asyncio
+import contextlib
 import json
 import uuid
 
@@ -121,6 +122,21 @@ async def test_task_that_an_old_client_has_requeued_is_waiting_until_it_expires(
     assert (await jobs.get_result(result.id)).status == "waiting"
     await jobs.store.delete(f"jobs-tasks/results/{result.id}")
     assert await listed(jobs) == [[], [], []]
+
+
+@in_virtual_time
+async def test_cursor_that_is_cut_or_of_another_listing_is_refused(cluster):
+    jobs, task = app(cluster, queue="b")
+    results = await task.enqueue_many([()] * 3)
+    cursor = (await jobs.results("waiting", queue="b", limit=2))[-1].cursor
+    for status, queue in [("failed", "b"), ("waiting", "a"), ("waiting", None)]:
+        with pytest.raises(ValueError, match="the same status and queue"):
+            await jobs.results(status, queue=queue, after=cursor)
+    pages = []
+    for end in range(1, len(cursor)):
+        with contextlib.suppress(ValueError):
+            pages.append(ids(await jobs.results("waiting", queue="b", after=cursor[:end])))
+    assert pages == [ids(results[2:])]  # without its checksum, it is the cursor of 0.18.0
 
 
 @in_virtual_time

@@ -103,7 +103,7 @@ def _lazy_modules_for(name: str) -> set[str]:
     found = set()
     for lazy in set(sys.lazy_modules):
         parent, _, last = lazy.rpartition(".")
-        if lazy.startswith("clusterconsensus."):  # the library defines no refusal
+        if lazy.startswith("clusterconsensus."):  # an ``Index`` has imported our only refusal
             continue
         if f"{module}.".startswith(f"{lazy}."):
             found.add(lazy)

@@ -13,7 +13,7 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from clusterconsensus.machine.indexes.cursors import decode_cursor, encode_cursor
+from clusterconsensus.machine.indexes.cursors import Cursors
 from clusterconsensus.machine.indexes.ordering import encode, encode_column, form_of
 
 
@@ -131,16 +131,21 @@ RELEASED = [
 @pytest.mark.essential
 def test_encoding_is_the_one_that_stored_cursors_contain():
     assert [encode(value).hex() for value, _ in RELEASED] == [text for _, text in RELEASED]
-    assert encode_cursor("by_seller", ("sue",), b"\x03sue") == "A3N1ZYgyx1A"
+    entries = b"\x03suemark", b"\x03tommark"
+    old, new = (Cursors("by_seller", ("sue",), b"\x03", level) for level in (11, 12))
+    assert old.between(*entries) == "A3N1ZYgyx1A"
+    assert new.between(*entries) == "A3N1Zf-fulhrSwu-N55JWeI"
+    assert new.between(*entries[::-1]) == "A3RvbQAAAAD_Ewh4BEsLvjdSBbQy"
 
 
 def test_altered_cursor_is_refused():
     rng = random.Random(1)
-    cursor = encode_cursor("ending", (), encode(12.5))
-    assert decode_cursor("ending", (), cursor) == encode(12.5)
+    cursors = Cursors("ending", (), b"", 12)
+    cursor = cursors.between(encode(12.5) + b"mark", encode(13) + b"mark")
+    assert cursors.position_of(cursor).startswith(encode(12.5))
     for _ in range(300):
         start = rng.randrange(len(cursor))
         altered = cursor[:start] + rng.choice(("", "A", "=", "é", " ", "+")) + cursor[start + 1 :]
         if altered != cursor:
             with pytest.raises(ValueError, match="does not belong to this lookup of ending"):
-                decode_cursor("ending", (), altered)
+                cursors.position_of(altered)

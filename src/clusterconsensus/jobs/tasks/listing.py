@@ -25,6 +25,7 @@ from clusterconsensus.store.model.operations import KeyValue, Range
 from clusterconsensus.store.model.tickets import TaskKeys, task_of
 from clusterconsensus.store.recipes.dead_letters import MAX_LISTED
 from clusterconsensus.store.task_record import STATUSES, Record, decode
+from clusterconsensus.util.checksum import crc32
 
 ListedStatus = Literal["waiting", "running", "failed"]
 
@@ -33,7 +34,9 @@ BATCH = 16
 
 CLAIMS_BATCH = 100
 
-_POSITION = re.compile(rb"([^/]{1,10000})/([0-9]{3}/[0-9a-fn-]{1,100})")
+_CURSOR = re.compile(rb"([^/]{1,10000})/([0-9]{3}/[0-9a-f]{16}-[0-9a-fn]{16})(--[0-9a-f]{8})?")
+"""A queue, an entry's name and a checksum. Earlier releases write no checksum, and read one as the
+end of the name, which gives the same page."""
 
 
 class ListedTask(NamedTuple):
@@ -103,9 +106,14 @@ async def queue_names(store: KeyStore, prefix: bytes) -> list[bytes]:
 
 
 class TaskPage:
-    """The request for up to ``limit`` tasks that follow a cursor."""
+    """The request for up to ``limit`` tasks that follow a cursor.
 
-    def __init__(self, status: ListedStatus, limit: int, after: str | None) -> None:
+    ``queue`` is the caller's selection of queues. A cursor belongs to it and to the status.
+    """
+
+    def __init__(
+        self, status: ListedStatus, limit: int, after: str | None, queue: str | None
+    ) -> None:
         if status not in get_args(ListedStatus):
             raise ValueError(
                 f"status must be 'waiting', 'running' or 'failed', got {status!r:.80}; succeeded "
@@ -115,7 +123,8 @@ class TaskPage:
             raise ValueError(f"limit must be an integer from 1 to {MAX_LISTED}, got {limit!r:.80}")
         self._status = status
         self.limit = limit
-        self._after = _parse_cursor(after) if after else (b"", b"")
+        self._selection = ascii((status, queue or "")).encode()
+        self._after = self._parse_cursor(after) if after else (b"", b"")
         """The queue and the entry name after which the page starts; empty for the first page."""
 
     async def read(self, store: KeyStore, queues: Iterable[bytes]) -> list[ListedTask]:
@@ -153,8 +162,26 @@ class TaskPage:
             stored = _StoredTask(*(found.get(key) for key in keys))
             record = stored.current_record()
             if record is not None and STATUSES[record.status] == self._status:
-                rows.append(ListedTask(queue, record, _cursor(queue, name)))
+                rows.append(ListedTask(queue, record, self._cursor(queue, name)))
         return rows
+
+    def _checksum(self, queue: bytes, name: bytes) -> bytes:
+        return b"--%08x" % crc32(self._selection + queue + name)
+
+    def _cursor(self, queue: bytes, name: bytes) -> str:
+        data = queue + b"/" + name + self._checksum(queue, name)
+        return base64.urlsafe_b64encode(data, padded=False).decode()
+
+    def _parse_cursor(self, cursor: str) -> tuple[bytes, bytes]:
+        """Return the queue and the name of the entry that a cursor encodes."""
+        with contextlib.suppress(ValueError, TypeError):
+            found = _CURSOR.fullmatch(base64.urlsafe_b64decode(cursor + "=="))
+            if found and found[3] in (None, self._checksum(found[1], found[2])):
+                return found[1], found[2]
+        raise ValueError(
+            f"{cursor!r:.80} is not a cursor of this listing; pass the cursor of a page's last "
+            "task, with the same status and queue"
+        )
 
 
 def _task_id(entry: KeyValue | None) -> str:
@@ -202,16 +229,3 @@ def _as_dead_letter(record: Record, failure: Failure) -> Record:
     time = datetime.fromtimestamp(failure.time, UTC)
     cause = f"TaskAbandonedError: {failure.error}"
     return replace(record, status="FAILED", finished_at=time, errors=[{"cause": cause}])
-
-
-def _cursor(queue: bytes, name: bytes) -> str:
-    return base64.urlsafe_b64encode(queue + b"/" + name).decode().rstrip("=")
-
-
-def _parse_cursor(cursor: str) -> tuple[bytes, bytes]:
-    """Return the queue and the name of the entry that a cursor encodes."""
-    with contextlib.suppress(ValueError, TypeError):
-        found = _POSITION.fullmatch(base64.urlsafe_b64decode(cursor + "=="))
-        if found:
-            return found[1], found[2]
-    raise ValueError(f"{cursor!r:.80} is not a cursor; pass the cursor of a page's last task")

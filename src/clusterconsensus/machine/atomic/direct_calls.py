@@ -7,15 +7,16 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.machine.atomic import advice
-from clusterconsensus.machine.atomic.calls import AtomicCall
+from clusterconsensus.machine.atomic.calls import AtomicCall, running_call
 from clusterconsensus.machine.atomic.plan import plan_of
 from clusterconsensus.machine.atomic.scopes import Scope
 from clusterconsensus.machine.indexes.catalog import untracked_changes
 from clusterconsensus.state import draws_of
 
-_in_earlier_version: set[int] = set()
-"""The ids of the atomic machines that are running a call of a version before ``atomic_since``."""
+_in_earlier_version: dict[int, int] = {}
+"""By the id of a machine that runs a call from before ``atomic_since``, the call's level."""
 _direct_calls: dict[int, object] = {}
 """By the id of a machine, a token of its direct call. Only one thread at a time may set a scope."""
 
@@ -54,11 +55,17 @@ def call_directly(function: Callable[..., Any], args: Sequence[Any], named: dict
 
 
 @contextmanager
-def earlier_version(machine: object) -> Iterator[None]:
+def earlier_version(machine: object, level: int) -> Iterator[None]:
     """Let the methods of an atomic machine run as before: without views, and without an undo."""
-    _in_earlier_version.add(id(machine))
+    _in_earlier_version[id(machine)] = level
     try:
         with untracked_changes(machine):
             yield
     finally:
-        _in_earlier_version.discard(id(machine))
+        _in_earlier_version.pop(id(machine), None)
+
+
+def level_in_force(machine: object) -> int:
+    """Return the feature level of an atomic machine's running call; otherwise the highest one."""
+    call = running_call(machine)
+    return _in_earlier_version.get(id(machine), FEATURE_LEVEL) if call is None else call.level

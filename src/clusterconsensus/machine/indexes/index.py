@@ -24,8 +24,8 @@ class Index[K, V, I](Definition):
     Call it with a key or its first parts, and with any of ``at_least``, ``above``, ``at_most``,
     ``below``, ``starts_with``, ``where``, ``reverse``, ``limit`` and ``cursor``. The result is a
     read-only mapping from table keys to rows, with ``first()`` and the cursor ``next``. A lookup
-    raises ``TypeError`` for a key or bound that cannot be compared with the keys, and
-    ``ValueError`` for the cursor of another lookup.
+    raises ``TypeError`` for a key or bound that cannot be compared with the keys. For the cursor
+    of another lookup, it raises a ``Refusal`` that is also a ``ValueError``.
 
     Arguments:
         table: A ``Table`` of the class.

@@ -7,12 +7,12 @@ from threading import get_ident
 from typing import Any, TypedDict, Unpack, overload
 
 from clusterconsensus.machine.atomic.calls import running_call
+from clusterconsensus.machine.atomic.direct_calls import level_in_force
 from clusterconsensus.machine.indexes.blocks import Blocks, Span
 from clusterconsensus.machine.indexes.catalog import FEW_ROWS, Catalog, TableIndexes, catalog_of
-from clusterconsensus.machine.indexes.cursors import decode_cursor, encode_cursor
+from clusterconsensus.machine.indexes.cursors import Cursors
 from clusterconsensus.machine.indexes.definition import Definition
 from clusterconsensus.machine.indexes.entries import Entries
-from clusterconsensus.machine.indexes.forms import MARK_BYTES
 from clusterconsensus.machine.indexes.ordering import (
     ABOVE_ALL,
     LOWEST,
@@ -122,15 +122,18 @@ class Lookup[K, V, I]:
         except TypeError as error:
             raise TypeError(f"invalid lookup in the index {name}: {error}") from None
         if cursor is not None and reverse:
-            keys.end_at(decode_cursor(name, equal, cursor))
+            keys.end_at(self._cursors(equal, keys).position_of(cursor))
         elif cursor is not None:
-            keys.start_at(decode_cursor(name, equal, cursor) + ABOVE_ALL)
-        found, last = _page(entries.blocks, keys, table, where, limit, reverse=bool(reverse))
-        following = partial(encode_cursor, name, equal, last) if last else None
+            keys.start_at(self._cursors(equal, keys).position_of(cursor) + ABOVE_ALL)
+        found, border = _page(entries.blocks, keys, table, where, limit, reverse=bool(reverse))
+        following = partial(self._cursors(equal, keys).between, *border) if border else None
         is_counted = type(found) is Span and indexes.size > FEW_ROWS and not indexes.is_stale
         return Rows(
             table, found, following, indexes.written if is_counted else None, catalog.token()
         )
+
+    def _cursors(self, equal: tuple[object, ...], keys: _Range) -> Cursors:
+        return Cursors(self._definition.name, equal, keys.beginning, level_in_force(self._machine))
 
     def _current(self, catalog: Catalog) -> tuple[Mapping[K, V], TableIndexes]:
         """Return the table as this thread may have it, and the present content of its indexes."""
@@ -153,13 +156,14 @@ class Lookup[K, V, I]:
 class _Range:
     """The first position and the exclusive end of the entries that a lookup selects."""
 
-    __slots__ = ("_forms", "_prefix", "_size", "end", "first")
+    __slots__ = ("_forms", "_prefix", "_size", "beginning", "end", "first")
 
     def __init__(self, entries: Entries, equal: tuple[object, ...]) -> None:
         self._forms = entries.forms
         parts = self._forms.key_parts(equal, 0, is_bound=False) if equal else ()
         self._size = len(parts)
         self._prefix = encode_all(parts)
+        self.beginning = b""
         self.first = self._prefix
         self.end = self._prefix + ABOVE_ALL
 
@@ -184,7 +188,8 @@ class _Range:
         if not isinstance(beginning, str | bytes):
             raise TypeError(f"starts_with must be text or bytes, not {beginning!r:.80}")
         self.start_at(self.position_of(beginning))
-        common = (self._prefix + encode_beginning(beginning)).rstrip(ABOVE_ALL)
+        self.beginning = self._prefix + encode_beginning(beginning)
+        common = self.beginning.rstrip(ABOVE_ALL)
         self.end_at(common[:-1] + bytes([common[-1] + 1]))
 
 
@@ -196,14 +201,14 @@ def _page[K, V](
     limit: int | None,
     *,
     reverse: bool,
-) -> tuple[list[K] | Span, bytes]:
-    """Return the keys that a lookup finds, and the position of the last one if more follow."""
+) -> tuple[list[K] | Span, list[bytes]]:
+    """Return the keys that a lookup finds, and if more follow, the last entry and the next."""
     if limit == 0:
-        return [], b""
+        return [], []
     if where is None:
         entries, found = blocks.take(keys.first, keys.end, (limit or FEW_KEYS) + 1, reverse=reverse)
         if limit is None and len(found) > FEW_KEYS:
-            return blocks.span(keys.first, keys.end, reverse=reverse), b""
+            return blocks.span(keys.first, keys.end, reverse=reverse), []
     else:
         span = blocks.span(keys.first, keys.end, reverse=reverse)  # ``where`` may change rows
         pairs = zip(span.entries(), span, strict=True)
@@ -211,8 +216,5 @@ def _page[K, V](
         chosen = list(islice(matches, limit and limit + 1))
         entries, found = [entry for entry, _ in chosen], [key for _, key in chosen]
     if limit is None or len(found) <= limit:
-        return found, b""
-    # A mark changes when a class is renamed, so a cursor has one only if nothing else differs.
-    last, following = entries[-2:]
-    position = last[:-MARK_BYTES]
-    return found[:limit], last if following.startswith(position) else position
+        return found, []
+    return found[:limit], entries[-2:]
