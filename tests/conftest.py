@@ -184,7 +184,7 @@ def pytest_runtest_makereport(
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Add this worker's costly tests to the list that ``make costs`` checks."""
+    """Add this worker's costly tests to the list that ``make costs`` repeats."""
     if path := session.config.getoption("list_costly"):
         with path.open("a") as file:
             file.write("".join(f"{name}\n" for name in _costly_tests))

@@ -57,7 +57,7 @@ budgets: $(VENV)/installed-test ## Check the Python calls per operation, and rep
 	$(RUN) -m tools.budgets.size
 	$(RUN) -m tools.budgets.calls
 
-costs: $(VENV)/installed-quick ## Check the CPU time of the quick tests, after `make test`
+costs: $(VENV)/installed-quick ## Report the quick tests that take too much CPU time, after `make test`
 	$(RUN) -m tools.budgets.quick_tests $(VENV)/costly-tests
 
 # Generated code works with its own major version of protobuf and the next, so an old generator is

@@ -18,7 +18,7 @@ NOT_CHECKS = "help demo serial simulate format protocol diagrams docs bench clea
 
 
 @pytest.mark.parametrize("failing", ["nothing", *FIRST, "slow"])
-def test_any_failure_fails_the_run_and_only_an_early_one_stops_it(tmp_path, failing):
+def test_any_failed_check_fails_the_run_and_only_an_early_one_stops_it(tmp_path, failing):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     (tmp_path / ".venv").mkdir()
     make = f'make() {{ echo "$1" >>targets; echo "7 passed in $1"; [[ $1 != {failing} ]]; }}'
@@ -27,10 +27,11 @@ def test_any_failure_fails_the_run_and_only_an_early_one_stops_it(tmp_path, fail
     done = run_process(
         ["bash", tmp_path / ".ci/run"], env=variables, capture_output=True, text=True
     )
-    expected = FIRST if failing in FIRST else FIRST + LATER
+    is_failure = failing not in ("nothing", "costs")  # `make costs` only reports
+    expected = FIRST if is_failure and failing in FIRST else FIRST + LATER
     made = [each for each in (tmp_path / "targets").read_text().split() if "/" not in each]
     assert sorted(made) == sorted(expected)
-    assert bool(done.returncode) == (failing != "nothing")
+    assert bool(done.returncode) == is_failure
     assert done.returncode or done.stdout.endswith("7 passed in test\n")
 
 

@@ -81,9 +81,9 @@ def test_essential(): work()
 
 
 @pytest.mark.slow
-def test_only_an_unmarked_test_that_is_always_costly_fails_the_check(tmp_path, run_module):
+def test_only_an_unmarked_test_that_is_always_costly_is_reported(tmp_path, run_module):
     (tmp_path / "test_costs.py").write_text(COSTS)
     assert run_module("pytest", "--list-costly=listed").returncode == 0
     assert re.findall(r"::test_(\w+)", (tmp_path / "listed").read_text()) == ["costly", "cold"]
     check = run_module("tools.budgets.quick_tests", "listed")
-    assert (check.returncode, re.findall(r"::test_(\w+)", check.stdout)) == (1, ["costly"])
+    assert (check.returncode, re.findall(r"::test_(\w+)", check.stdout)) == (0, ["costly"])

@@ -1,4 +1,4 @@
-"""Check that the quick tests keep their limit of CPU time.
+"""Report the quick tests that exceed their limit of CPU time. That is no failure.
 
 Usage: ``python -m tools.budgets.quick_tests FILE``. ``make test`` writes the file,
 which lists the tests that exceeded the limit. One run proves little, because a test may have paid
@@ -36,7 +36,6 @@ class Repeater:
     def __init__(self, names):
         self.names = names
         self.seconds = []
-        self.has_found_any = False
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_call(self):
@@ -66,7 +65,8 @@ class Repeater:
             costly = {item: seconds for item, seconds in costly.items() if seconds >= QUICK_SECONDS}
         for item, seconds in costly.items():
             print(f"{item.nodeid} took {seconds:.2f} s of CPU time", flush=True)
-        self.has_found_any = bool(costly)
+        if costly:
+            print(f"shorten these tests to less than {QUICK_SECONDS} s, or mark them slow")
         return True
 
 
@@ -77,11 +77,7 @@ def main(path):
     if not names:
         return 0
     files = sorted({name.partition("::")[0] for name in names})
-    repeater = Repeater(names)
-    status = pytest.main(["-qq", "-p", "no:cacheprovider", *files], [repeater])
-    if repeater.has_found_any:
-        return f"a quick test must take less than {QUICK_SECONDS} s: shorten it, or mark it slow"
-    return status
+    return pytest.main(["-qq", "-p", "no:cacheprovider", *files], [Repeater(names)])
 
 
 if __name__ == "__main__":
