@@ -214,32 +214,16 @@ def test_shared_member_of_a_set_survives_an_added_field():
     assert after.best in after.online
 
 
-def test_state_without_sharing_has_the_bytes_of_the_previous_level():
+def test_state_without_sharing_has_the_bytes_of_level_10():
     machine = holding(list[Plain], [Plain(1.5, children=[Plain()]) for _ in range(50)])
     assert snapshot_at(machine, FEATURE_LEVEL) == snapshot_at(machine, OLD_LEVEL)
 
 
-def test_previous_level_gets_no_links_and_nothing_that_its_release_cannot_load():
+def test_level_10_gets_no_links_and_nothing_that_its_release_cannot_load():
     machine = holding(dict[int, Plain], thread(Plain, 5))
     assert b"(rows)" not in snapshot_at(machine, OLD_LEVEL)
     with pytest.raises(TypeError, match=r"Holder\.value is nested more than 300 levels"):
         snapshot_at(holding(Plain, thread(Plain, 400)[399]), OLD_LEVEL)
-
-
-@pytest.mark.parametrize("is_prepared", [False, True])
-def test_member_saves_an_initial_state_for_the_previous_release_if_it_can(is_prepared):
-    def captured(machine):
-        applier = OfflineApplier(machine, MsgpackCodec())
-        while is_prepared and not applier.prepare_capture():
-            pass
-        state = applier.capture().state
-        data = b"".join(state) if is_prepared else state
-        assert graph(installed(type(machine)(), data).value) == graph(machine.value)
-        return data
-
-    assert b"(rows)" not in captured(holding(list[Order], [Order(Account("ada"))] * 2))
-    assert b"(rows)" in captured(holding(dict[int, Plain], thread(Plain, 5)))
-    captured(holding(Any, frozendict(a=(1, 2))))
 
 
 @pytest.mark.essential

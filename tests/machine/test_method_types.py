@@ -104,7 +104,7 @@ def encoder_at(level):
     return ChangeEncoder(Shop(), codec, 2**22, lambda: level)
 
 
-def test_argument_that_older_members_cannot_decode_waits_for_level_11():
+def test_argument_that_level_10_cannot_decode_waits_for_level_11():
     with pytest.raises(LevelTooLowError):
         encoder_at(10).encode(["rename", ["a"], {}], "the call")
     for level, change in (10, ["rename", [], {}]), (11, ["rename", ["a"], {}]):

@@ -382,7 +382,7 @@ def test_long_message_that_was_read_as_detail_stays_readable():
     assert sent.detail.startswith(arrived(sent).detail)
 
 
-def test_field_that_the_previous_release_left_out_raises():
+def test_field_that_a_stored_outcome_of_0_17_left_out_raises():
     names = f'{__name__}:SoldOut\n{{"a":null,"b":[false,1]}}'
     error = calls.error(calls.Failure(code="apply", detail="no", kind="SoldOut", refusal=names))
     assert error.b == 1
@@ -390,7 +390,7 @@ def test_field_that_the_previous_release_left_out_raises():
         error.a  # noqa: B018
 
 
-def test_previous_release_finds_the_fields_that_it_knows_under_their_names():
+def test_outcome_lists_every_field_under_its_plain_name():
     sent = short_of(set[int], {1})
     sent.day = date(2027, 2, 1)
     fields = msgspec.json.decode(refusals.classes_of(sent).rpartition("\n")[2])

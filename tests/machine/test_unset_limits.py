@@ -11,7 +11,7 @@ from clusterconsensus import InvalidChangeError, Machine
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.codec.models import decode_as, encode
 from clusterconsensus.codec.unset import find_unset, restore_unset
-from clusterconsensus.feature_levels import KINDS_LEVEL
+from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.jobs import Jobs
 from clusterconsensus.machine import call
 from clusterconsensus.runtime.change_encoder import ChangeEncoder
@@ -75,20 +75,18 @@ def test_malformed_compact_list_is_skipped(text):
     assert patch.model_fields_set == {"n"}
 
 
-def test_call_near_the_limit_keeps_its_unset_fields_and_is_refused_below_level_11():
+def test_call_near_the_limit_keeps_its_unset_fields():
     patches = {f"key {n}": Patch(n=n) for n in range(300)}
     bare = len(encode(["given", [patches], {}]))
     _, change = call(Desk(), Desk.given, [patches], {})
     codec = MsgpackCodec()
 
-    def encoded(limit, level):
-        return ChangeEncoder(Desk(), codec, limit, lambda: level).encode(change, "the call")
+    def encoded(limit):
+        return ChangeEncoder(Desk(), codec, limit, lambda: FEATURE_LEVEL).encode(change, "the call")
 
-    assert Desk().apply(codec.decode_change(encoded(bare + 120, KINDS_LEVEL)), NOW) == 300
-    assert encoded(2 * bare, KINDS_LEVEL) == encoded(2 * bare, KINDS_LEVEL - 1)
-    for limit, level in [(bare + 120, KINDS_LEVEL - 1), (bare - 1, KINDS_LEVEL)]:
-        with pytest.raises(InvalidChangeError, match="max_change_bytes"):
-            encoded(limit, level)
+    assert Desk().apply(codec.decode_change(encoded(bare + 120)), NOW) == 300
+    with pytest.raises(InvalidChangeError, match="max_change_bytes"):
+        encoded(bare - 1)
 
 
 @pytest.mark.slow

@@ -20,16 +20,6 @@ async def test_waiter_notices_a_lowering_between_two_raisings(cluster):
 
 
 @in_virtual_time
-async def test_double_barrier_ignores_an_old_party_of_a_nested_name(cluster):
-    store = cluster.process()
-    await store.put("group/barrier/x/1/a", "")  # the party "a" of "x/1", as 0.17.0 writes it
-    party = await started(hold(store.double_barrier("x", 2, "1/b"), 0))
-    await asyncio.sleep(5)
-    assert not party.done()
-    await stop(party)
-
-
-@in_virtual_time
 async def test_leaving_a_double_barrier_times_out(cluster):
     store = cluster.process()
     slow = await started(hold(store.double_barrier("x", 2, "slow"), 10))

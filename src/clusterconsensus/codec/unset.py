@@ -49,7 +49,6 @@ def find_unset(value: object, *, is_compact: bool = False) -> Unset:
 
     Arguments:
         is_compact: Whether to compress the list, to about a hundred bytes if the models are alike.
-            Readers before 0.18.0 skip such a list, so it is only for a value that needs the room.
     """
     if "pydantic.main" not in sys.modules:
         return []

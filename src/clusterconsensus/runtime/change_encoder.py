@@ -141,9 +141,7 @@ class ChangeEncoder:
             if not (self._may_reuse_decoded and type(decoded) is list):
                 decoded = None  # a large call is held in one decoded form at a time
             room = self._max_bytes if may_attach else 0
-            data = machine.screen(
-                self._machine, self._codec, data, room, self._feature_level, decoded
-            )
+            data = machine.screen(self._machine, self._codec, data, room, decoded)
             if len(data) > self._max_bytes:
                 raise InvalidChangeError(
                     f"{what} has {len(data)} bytes encoded with its defaults; max_change_bytes is "

@@ -30,8 +30,8 @@ class MemoryErrors:
     def __init__(self) -> None:
         self.decides: Callable[[OutOfMemory], bool] = lambda call: False
         """Returns whether this applier is the first to compute the result of a call."""
-        self.begins_wait: Callable[[], bool] = lambda: False
-        """Begins to wait for the master's notice, or returns False if none can arrive."""
+        self.begin_wait: Callable[[], None] | None = None
+        """Begins to wait for the master's notice. None if no notice can arrive."""
         self.awaited: dict[OutOfMemory, ReplayError] = {}
         """The undone calls that await a notice, each with the error if none arrives. Meanwhile the
         state may be wrong, so it must not be read, and its entry must not end."""
@@ -63,7 +63,8 @@ class MemoryErrors:
             raise MemoryError(text) from error
         if seq <= self.recorded_seq:
             self._uncompared = self._uncompared or ReplayError(text)
-        elif self.begins_wait():
+        elif self.begin_wait is not None:
+            self.begin_wait()
             self.awaited[notice] = ReplayError(text)
         else:
             raise ReplayError(text) from result

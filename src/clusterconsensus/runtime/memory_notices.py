@@ -9,7 +9,6 @@ from collections.abc import Callable
 
 from clusterconsensus.consensus.messages import OutOfMemory
 from clusterconsensus.errors import ReplayError
-from clusterconsensus.feature_levels import MEMORY_NOTICE_LEVEL
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.snapshots.manager import SnapshotManager
 
@@ -31,14 +30,13 @@ class MemoryNotices:
     ) -> None:
         self._host = host
         self._local = host.parts.replica.local
-        self._applier = host.parts.applier
         self._errors = host.parts.applier.memory_errors
         self._snapshots = snapshots
         self._resume = resume
         self._give_up = give_up
         self._timer: asyncio.TimerHandle | None = None
         self._errors.decides = self._decides
-        self._errors.begins_wait = self._begins_wait
+        self._errors.begin_wait = self._begin_wait
 
     def stop(self) -> None:
         """Stop waiting for a notice."""
@@ -57,24 +55,19 @@ class MemoryNotices:
         local = self._local
         if not local.leads or local.log.ballot_at(call.seq) != local.promised:
             return False
-        if self._applier.level >= MEMORY_NOTICE_LEVEL:
-            for name in local.log.configuration.everyone:
-                if name != local.name:
-                    self._host.messenger.send(name, call)
+        for name in local.log.configuration.everyone:
+            if name != local.name:
+                self._host.messenger.send(name, call)
         # With more memory, a replay would let the call succeed, and no other voter could repair it.
         if local.log.voters == (local.name,):
             taken = self._snapshots.snapshotter.request()
             taken.add_done_callback(asyncio.Future.exception)  # the snapshotter reports a failure
         return True
 
-    def _begins_wait(self) -> bool:
-        """Begin to wait for a notice, or return False if no master sends any."""
-        if self._applier.level < MEMORY_NOTICE_LEVEL:
-            return False
+    def _begin_wait(self) -> None:
         self.stop()
         seconds = self._host.settings.election_timeout_seconds
         self._timer = asyncio.get_running_loop().call_later(seconds, self._on_timeout)
-        return True
 
     def _on_timeout(self) -> None:
         if self._errors.awaited:  # unless a snapshot has replaced the entry

@@ -20,7 +20,7 @@ from clusterconsensus.testing import with_context
 from tests.harness.commands import process_output
 from tests.harness.processes import ROOT
 from tests.participant.helpers import cluster, run
-from tests.system.cluster_lifecycle.releases import PREVIOUS, unpacked
+from tests.system.cluster_lifecycle.releases import RELEASES, unpacked
 
 RUNS = []
 BILLS = [("bob", 10), ("nobody", 30), ("bob", 5)]
@@ -179,12 +179,12 @@ with sync.Participant(cluster="c", member="a", state=Bank(), **options) as bank:
 
 @pytest.mark.slow
 @pytest.mark.needs("git")
-def test_log_of_the_last_release_keeps_its_half_call_and_its_copy(tmp_path, tmp_path_factory):
+def test_log_of_level_10_keeps_its_half_call_and_its_copy(tmp_path, tmp_path_factory):
     def books_after(source, preset):
         command = [sys.executable, "-c", PROGRAM, tmp_path, preset]
         return process_output(command, env=os.environ | {"PYTHONPATH": str(source)}).split()
 
-    assert books_after(unpacked(PREVIOUS.commit, tmp_path_factory), "1") == [b"70", b"1"]
+    assert books_after(unpacked(RELEASES[10], tmp_path_factory), "1") == [b"70", b"1"]
     assert books_after(ROOT / "src", "2") == [b"70", b"1"]
 
 

@@ -18,7 +18,7 @@ from clusterconsensus.machine.protection.shallow_copy import ShallowCopy
 from tests.harness.commands import process_output
 from tests.harness.ports import free_ports
 from tests.harness.processes import ROOT
-from tests.system.cluster_lifecycle.releases import PREVIOUS, unpacked
+from tests.system.cluster_lifecycle.releases import RELEASES, unpacked
 
 
 @dataclass
@@ -144,13 +144,13 @@ with sync.Participant(
 
 @pytest.mark.slow
 @pytest.mark.needs("git")
-def test_log_of_the_last_release_keeps_its_change_inside_a_frozendict(tmp_path, tmp_path_factory):
+def test_log_of_level_10_keeps_its_change_inside_a_frozendict(tmp_path, tmp_path_factory):
     def guests_after(source, *arguments):
         command = [sys.executable, "-c", PROGRAM, tmp_path, f"127.0.0.1:{port}", *arguments]
         return int(process_output(command, env=os.environ | {"PYTHONPATH": str(source)}))
 
     [port] = free_ports(1)
-    assert guests_after(unpacked(PREVIOUS.commit, tmp_path_factory), "new", "1") == 11
+    assert guests_after(unpacked(RELEASES[10], tmp_path_factory), "new", "1") == 11
     assert guests_after(ROOT / "src", "old", "2") == 12
 
 

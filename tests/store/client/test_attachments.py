@@ -5,8 +5,7 @@ import random
 import msgspec
 import pytest
 
-from clusterconsensus import InvalidChangeError, OutcomeUnknownError, calls
-from clusterconsensus.client import failover
+from clusterconsensus import InvalidChangeError, calls
 from clusterconsensus.runtime.clients.client_handler import ParticipantClientHandler
 from clusterconsensus.store import Put
 from clusterconsensus.transport import attachments, line_frames
@@ -36,26 +35,6 @@ def test_large_values_are_sent_as_they_are_at_any_depth():
         await client.transaction([], [Put(b"b", VALUE[::-1]), Put(b"c", b""), Put(b"d", VALUE)])
         assert [body.count(VALUE) + body.count(VALUE[::-1]) for body in bodies] == [1, 2]
         assert [await store.get(key) for key in "abcd"] == [VALUE, VALUE[::-1], b"", VALUE]
-
-    simulate(main)
-
-
-@pytest.mark.slow
-def test_submit_to_an_older_cluster_is_json_and_may_be_retried_with_attachments(monkeypatch):
-    async def main(rig):
-        client, store, bodies = await recording_client(rig)
-        recording = client.fault
-        client.fault = lambda exchange: recording(exchange) or "unanswered"
-        with monkeypatch.context() as patch:
-            patch.setattr(failover, "ATTACHMENTS_LEVEL", failover.ATTACHMENTS_LEVEL + 100)
-            with pytest.raises(OutcomeUnknownError) as raised:
-                await client.put("a", VALUE, timeout=0.5)
-        assert msgspec.json.decode(bodies[0], type=calls.Submit)
-        client.fault = recording
-        await client.retry(raised.value)
-        assert VALUE in bodies[-1]
-        entry = await store.entry("a")
-        assert (entry.value, entry.version) == (VALUE, 1)
 
     simulate(main)
 

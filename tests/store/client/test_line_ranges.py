@@ -2,7 +2,6 @@
 
 import pytest
 
-from clusterconsensus.feature_levels import LINE_RANGES_LEVEL
 from clusterconsensus.store import CompactedError, Put, line
 from tests.store.client.line_rig import line_client
 from tests.store.client.rig import simulate
@@ -65,17 +64,6 @@ def test_range_begins_with_http_while_responses_are_slow(monkeypatch):
         assert not client.sent
         client.frames.clear()
         assert (await client.range("large/")).count == 1
-        assert (client.frames, client.sent) == ([], {"read": 1})
-
-    simulate(main)
-
-
-@pytest.mark.slow
-def test_range_makes_no_attempt_on_the_line_of_an_older_cluster(monkeypatch):
-    async def main(rig):
-        client, _ = await filled(rig, monkeypatch)
-        monkeypatch.setattr(line, "LINE_RANGES_LEVEL", LINE_RANGES_LEVEL + 100)
-        assert (await client.range("few/")).count == 3
         assert (client.frames, client.sent) == ([], {"read": 1})
 
     simulate(main)

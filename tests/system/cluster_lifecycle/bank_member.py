@@ -27,8 +27,9 @@ class Account:
 
 def bank_class(*, is_atomic):
     mapping = clusterconsensus.Table if is_atomic else dict
+    keywords = {"version": 2, "atomic_since": 2} if is_atomic else {"atomic_since": None}
 
-    class Bank(Machine, **({"version": 2, "atomic_since": 2} if is_atomic else {})):
+    class Bank(Machine, **keywords):
         accounts: mapping[int, Account] = {n: Account(OPENING_CENTS) for n in range(ACCOUNTS)}  # noqa: RUF012
         recent: list[tuple[int, int]] = []  # noqa: RUF012
 

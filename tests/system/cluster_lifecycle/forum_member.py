@@ -1,4 +1,4 @@
-"""A member of a forum with shared records and a ``frozendict``, which also runs on 0.17.0.
+"""A member of a forum with shared records and a ``frozendict``.
 
 It reads commands as lines of JSON, like ``upgrade_member``.
 """

@@ -42,6 +42,7 @@ ALL_RELEASES = [
     Release(9, "f3742a15"),  # 0.15.0
     Release(9, "87848b79"),  # 0.16.0
     Release(10, "c8a685bd"),  # 0.17.0
+    Release(11, "feb44111"),  # 0.18.0
 ]
 """The releases before this one, oldest first. The store and ``Machine`` begin at level 3."""
 

@@ -48,7 +48,7 @@ def test_members_stay_equal_and_their_logs_and_snapshots_keep_their_content(
     async def check(group, count):
         for name, member in group.running.items():
             assert await ask(group, name, "dump") == [
-                ["dict"] * (count - 1),
+                ["Room"] * (count - 1),
                 count,
                 [count] * count,
             ]

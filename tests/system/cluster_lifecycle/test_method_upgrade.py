@@ -1,11 +1,9 @@
 """The arguments and results of calls change their conversion only at feature level 11."""
 
-import asyncio
-
 import pytest
 
 from tests.system.cluster_lifecycle.children import SOURCE
-from tests.system.cluster_lifecycle.releases import PREVIOUS, ask, run, unpacked
+from tests.system.cluster_lifecycle.releases import RELEASES, ask, run, unpacked
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +18,7 @@ class Line:
 class StoredLine(Line):
     margin: int
 
-class Shop(Machine):
+class Shop(Machine, atomic_since=None):
     receipts: list[str] = []
     orders: list[Line] = []
     total: int = 0
@@ -37,7 +35,7 @@ def Order(cents):
 class Unused"""
 
 
-def test_iterable_and_subclass_keep_their_results_during_an_upgrade(tmp_path, tmp_path_factory):
+def test_iterable_and_subclass_keep_their_results_of_level_10(tmp_path, tmp_path_factory):
     async def check(group, expected):
         for name, member in group.running.items():
             assert (await ask(group, name, "dump"))[0] == expected
@@ -47,19 +45,14 @@ def test_iterable_and_subclass_keep_their_results_during_an_upgrade(tmp_path, tm
         group.program = "tests.system.cluster_lifecycle.application"
         options = {"edits": ("class Shop", LINES)}
         group.arguments = {"kind": "deployed", "members": group.addresses, "options": options}
-        group.sources = dict.fromkeys(group.names, group.old)
-        await asyncio.gather(*map(group.start, group.names))
+        group.sources["a"] = group.old
+        await group.start("a")
         await ask(group, "a", "work")
-        await group.kill("c")  # without a snapshot, so that this version replays the log
-        group.sources["c"] = SOURCE
-        await group.start("c")
-        for name in "ac":
-            await ask(group, name, "work")
-        await check(group, ["dict"] * 3)
-        for name in "ab":
-            await group.upgrade(name)
+        await group.kill("a")  # without a snapshot, so that this version replays the log
+        group.sources["a"] = SOURCE
+        await group.start("a")
         await group.is_upgraded()
         await ask(group, await group.master(), "work")
-        await check(group, [*["dict"] * 3, "Line"])
+        await check(group, ["dict", "Line"])
 
-    run(tmp_path, "abc", unpacked(PREVIOUS.commit, tmp_path_factory), story)
+    run(tmp_path, "a", unpacked(RELEASES[10], tmp_path_factory), story)

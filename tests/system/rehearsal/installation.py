@@ -8,8 +8,8 @@ from pathlib import Path
 from tests.harness.processes import ROOT
 from tests.system.rehearsal.commands import StepError, run
 
-FIRST_RELEASE = "c8a685bd"  # 0.17.0
-FIRST_LEVEL = 10
+FIRST_RELEASE = "feb44111"  # 0.18.0
+FIRST_LEVEL = 11
 SHOP = Path(__file__).with_name("shop")
 
 

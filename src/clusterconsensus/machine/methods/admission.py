@@ -1,4 +1,4 @@
-"""Keeps a call out of the log until every member can decode its arguments."""
+"""Keeps a call out of the log until a cluster with old data has a level that can decode it."""
 
 from collections.abc import Callable
 
