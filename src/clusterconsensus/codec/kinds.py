@@ -9,7 +9,7 @@ import sys
 from collections import Counter, OrderedDict, abc, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
-from datetime import date, datetime, time, timedelta, tzinfo
+from datetime import time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum, auto
 from functools import lru_cache
@@ -30,6 +30,7 @@ from clusterconsensus.codec.records import (
     values_of,
     with_values,
 )
+from clusterconsensus.util.dates import Standard
 
 
 class Shape(Enum):
@@ -164,12 +165,12 @@ SIMPLE = frozenset({NoneType, bool, int, float, str, bytes})
 EXACT = SIMPLE - {float}
 """Types with exactly one encoding per value: no sets and no NaN."""
 
-TEXTS = (date, time, timedelta, Decimal, UUID)
+TEXTS = (Standard.date, time, timedelta, Decimal, UUID)
 """Scalar types that msgspec encodes as text."""
 
 BINARY = (bytes, bytearray, memoryview)
 
-LEAVES = SIMPLE | {*BINARY, msgspec.Raw, datetime, *TEXTS}
+LEAVES = SIMPLE | {*BINARY, msgspec.Raw, Standard.datetime, *TEXTS}
 """The common types that msgspec encodes, and that have no parts."""
 
 _MARKERS = (msgspec.msgpack.Ext, msgspec.UnsetType)

@@ -7,8 +7,9 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.codec.kinds import BINARY, SIMPLE, TEXTS
+from clusterconsensus.util.dates import Standard
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_EPOCH = Standard.datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def instant(value: Any) -> timedelta | None:

@@ -9,7 +9,7 @@ attachment, such as those of earlier releases.
 """
 
 from contextlib import suppress
-from datetime import date, datetime, time
+from datetime import time
 from functools import lru_cache
 from typing import Any, NotRequired, get_origin, is_typeddict
 from uuid import UUID
@@ -39,8 +39,9 @@ from clusterconsensus.machine.fields import (
     record_fields,
     types_in,
 )
+from clusterconsensus.util.dates import Standard
 
-TIMES_AND_IDS = (float, bytes, UUID, date, datetime, time)
+TIMES_AND_IDS = (float, bytes, UUID, Standard.date, Standard.datetime, time)
 """The types of plain defaults that an import may compute, as in ``started: float = time()``."""
 
 _EMPTY_FACTORIES = (bool, list, dict, set, frozenset, tuple, *COLLECTIONS)

@@ -7,7 +7,7 @@ process, on every Python version and in every release of this library.
 import decimal
 import re
 from collections.abc import Callable
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import UTC, datetime, time, timedelta
 from enum import Enum
 from fractions import Fraction
 from functools import lru_cache
@@ -21,6 +21,7 @@ import msgspec
 
 from clusterconsensus.codec.kinds import SETS, Shape, kind_of
 from clusterconsensus.machine.fields import record_fields
+from clusterconsensus.util.dates import Standard
 
 pack = msgspec.msgpack.Encoder().encode
 """Equal to ``encode_scalar`` for the ``EXACT`` types, and faster. Raises one of ``PACK_ERRORS`` for
@@ -87,7 +88,7 @@ _ENCODERS: tuple[tuple[Any, Callable[[Any], bytes]], ...] = (
     (float, _encode_float),
     (str, _encode_str),
     ((bytes, bytearray, memoryview, msgspec.Raw), lambda value: pack(bytes(value))),
-    ((date, time), lambda value: tagged("time", value.isoformat())),
+    ((Standard.date, time), lambda value: tagged("time", value.isoformat())),
     (timedelta, lambda value: tagged("duration", (value.days, value.seconds, value.microseconds))),
     (decimal.Decimal, _encode_decimal),
     (UUID, lambda value: tagged("uuid", value.bytes)),

@@ -5,7 +5,7 @@ hour that the clocks repeat or skip, a Windows path, and a subclass with its own
 """
 
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import lru_cache
 from pathlib import PureWindowsPath
@@ -15,8 +15,11 @@ from uuid import UUID
 
 from clusterconsensus.codec.kinds import IMMUTABLE_CONTAINERS, Shape, is_text_type, kind_of
 from clusterconsensus.codec.records import has_frozen_fields
+from clusterconsensus.util.dates import Standard
 
-_EXACT = frozenset({NoneType, bool, int, float, Decimal, str, bytes, UUID, date, time, timedelta})
+_EXACT = frozenset(
+    {NoneType, bool, int, float, Decimal, str, bytes, UUID, Standard.date, time, timedelta}
+)
 _EXACT_EQUALITIES = [each.__eq__ for each in (*_EXACT, object)]
 _CONTAINER_EQUALITIES = [each.__eq__ for each in IMMUTABLE_CONTAINERS]
 

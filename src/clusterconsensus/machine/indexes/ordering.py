@@ -10,7 +10,7 @@ stored.
 
 import dataclasses
 from collections.abc import Callable, Iterable, Sequence
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
@@ -31,6 +31,7 @@ from clusterconsensus.codec.records import (
     is_model,
     origin_of,
 )
+from clusterconsensus.util.dates import Standard
 
 END = b"\x00"
 """Follows the last part of a key or a tuple. A value begins with a higher byte, its *tag*."""
@@ -55,7 +56,7 @@ type Form = str | tuple[str, tuple[Form, ...]]
 """A name such as "a number". For a tuple or a record, also the forms of its parts."""
 
 _EXACT_FLOATS = 2**53
-_EPOCH = datetime(1970, 1, 1)
+_EPOCH = Standard.datetime(1970, 1, 1)
 _UTC_EPOCH = _EPOCH.replace(tzinfo=UTC)
 _INVERTED = bytes(range(255, -1, -1))
 _pack_float = Struct(">cdc").pack
@@ -241,8 +242,8 @@ _BY_BASE: dict[type | tuple[type, ...], Order] = {
     str: Order(_text, TEXT_FORM),
     bytes: Order(_bytes, BYTES_FORM),
     UUID: Order(lambda value: _ID + value.bytes, "a UUID"),
-    datetime: Order(_moment, _zoned_form("datetime")),
-    date: Order(lambda value: _DAY + value.toordinal().to_bytes(4), "a date"),
+    Standard.datetime: Order(_moment, _zoned_form("datetime")),
+    Standard.date: Order(lambda value: _DAY + value.toordinal().to_bytes(4), "a date"),
     time: Order(_clock, _zoned_form("time")),
     timedelta: Order(_span, "a timedelta"),
     PurePath: Order(lambda value: _tuple(value.as_posix().split("/")), "a path"),

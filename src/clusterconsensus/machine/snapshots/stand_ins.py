@@ -6,13 +6,13 @@ then restores them, as it does a ``Decimal`` or a path that was decoded as somet
 
 import operator
 from collections.abc import Callable
-from datetime import datetime
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any
 
 from clusterconsensus.codec.kinds import TEXTS, kind_of
 from clusterconsensus.codec.models import decode_as, encode
+from clusterconsensus.util.dates import Standard
 
 ENCODE_ERRORS = (OverflowError, UnicodeEncodeError)
 """msgspec's errors for a value that needs a stand-in."""
@@ -20,7 +20,7 @@ ENCODE_ERRORS = (OverflowError, UnicodeEncodeError)
 _ADDRESSES = (IPv4Address, IPv6Address, IPv4Network, IPv6Network)
 _PATHS = (type(Path()), PurePosixPath, PureWindowsPath)
 _TEXT_TYPES: dict[str, type] = {
-    cls.__name__: cls for cls in (datetime, *TEXTS, *_PATHS, *_ADDRESSES)
+    cls.__name__: cls for cls in (Standard.datetime, *TEXTS, *_PATHS, *_ADDRESSES)
 }
 """A snapshot can name only these classes, so that it never causes a call of another one."""
 

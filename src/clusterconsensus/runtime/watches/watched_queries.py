@@ -5,7 +5,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from datetime import date, timedelta
+from datetime import timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import Any, NamedTuple
@@ -18,6 +18,7 @@ from clusterconsensus.errors import ConsensusError, QueryError, Refusal
 from clusterconsensus.machine.methods.queries import with_arguments
 from clusterconsensus.machine.protection.result_copy import borrowing, copy_of_result
 from clusterconsensus.runtime.watches.query_context import context_key, query_context
+from clusterconsensus.util.dates import Standard
 
 MAX_KEPT_BYTES = 64 * 1024 * 1024
 """The encoded results that a member keeps. Of further ones, it keeps only the digest."""
@@ -30,7 +31,7 @@ NEVER: Position = (-1, -1)
 """The position of a query that has not run."""
 Query = Callable[[Any], object]
 
-_INTERCHANGEABLE = frozenset((str, int, bytes, bool, UUID, date, timedelta, type(None)))
+_INTERCHANGEABLE = frozenset((str, int, bytes, bool, UUID, Standard.date, timedelta, type(None)))
 """No query can distinguish two equal values of one of these types."""
 
 

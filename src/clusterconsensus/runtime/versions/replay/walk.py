@@ -8,7 +8,7 @@ import contextlib
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
-from datetime import date, time, timedelta, timezone
+from datetime import time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
@@ -33,10 +33,11 @@ from clusterconsensus.machine.atomic.scopes import declared_members
 from clusterconsensus.machine.fields import record_fields
 from clusterconsensus.machine.protection.interception import InheritedMethod, unwrapped
 from clusterconsensus.util.code_owners import is_application_code, is_third_party, package_of
+from clusterconsensus.util.dates import Standard
 
 MAX_OBJECTS = 20_000
 MAX_ITEMS = 1_000
-_CONSTANTS = (Decimal, Fraction, complex, range, date, time, timedelta, timezone, ZoneInfo)
+_CONSTANTS = (Decimal, Fraction, complex, range, Standard.date, time, timedelta, timezone, ZoneInfo)
 """Types whose ``repr`` is their value."""
 _MAPPINGS = (dict, defaultdict, OrderedDict, Counter, MappingProxyType)
 KNOWN_CONTAINERS = (*_MAPPINGS, list, tuple, deque, set, frozenset, SimpleNamespace)
