@@ -23,6 +23,7 @@ from clusterconsensus.codec.kinds import (
 )
 from clusterconsensus.codec.models import decoder
 from clusterconsensus.codec.records import is_model, is_typed_dict
+from clusterconsensus.codec.type_defaults import ignored_default
 
 _checked: WeakSet[type] = WeakSet()
 """The record types that have passed, because many attributes and parameters share them."""
@@ -58,7 +59,9 @@ def check_declared(annotation: Any, name: str, *, subclassable: tuple[type, ...]
 
 def _problem_in(annotation: Any, subclassable: tuple[type, ...]) -> str | None:
     """Describe the first unsupported type in an annotation, with its remedy."""
-    if problem := _decoder_problem(annotation):
+    if problem := _decoder_problem(annotation) or ignored_default(
+        annotation, _checked.__contains__
+    ):
         return problem
     seen: dict[int, list[Any]] = {}  # by class, because an annotation may be unhashable
     pending = [(annotation, "")]
