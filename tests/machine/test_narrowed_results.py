@@ -1,6 +1,6 @@
 """A result has only the fields of its annotated class, on every way out of a member."""
 
-from collections import deque
+from collections import deque, namedtuple
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
@@ -133,13 +133,122 @@ def test_subclass_within_a_model_is_narrowed():
 
     class Team[T: model](pydantic.BaseModel):
         lead: T
-        members: pydantic.RootModel[list[pydantic.SerializeAsAny[model]]]
+        members: pydantic.RootModel[list[T]]
 
     for data in sent_by(returning(Team, Team(lead=stored, members=[stored]))):
         assert msgspec.msgpack.decode(data) == {
             "lead": {"name": "ada"},
             "members": [{"name": "ada"}],
         }
+
+
+def plain_results(annotation, value):
+    return [*map(msgspec.msgpack.decode, sent_by(returning(annotation, value)))]
+
+
+def result_at_level_11(annotation, value):
+    context = msgspec.structs.replace(NOW, level=11)
+    result = returning(annotation, value).apply(["get", [], {}], context)
+    return msgspec.msgpack.decode(encode_canonical(result))
+
+
+Owner, OWNER = FAMILIES["model"]
+
+
+class Pet(pydantic.BaseModel):
+    name: str = "rex"
+
+
+class Dog[T: Owner](Pet):
+    owner: T = OWNER  # pydantic alone would send the secret
+
+
+def model_with(annotation, value):
+    model = pydantic.create_model("Home", part=annotation)
+    return model, model(part=value)
+
+
+AnyPet = pydantic.SerializeAsAny[Pet]
+DOG = {"name": "rex", "owner": {"name": "ada"}}
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (AnyPet, Dog(), DOG),
+        (AnyPet | None, Dog(), DOG),
+        (list[AnyPet], [Dog()], [DOG]),
+        (pydantic.SerializeAsAny[dict[str, list[Pet]]], {"a": [Dog()]}, {"a": [DOG]}),
+        (tuple[Pet, AnyPet], (Dog(), Dog()), [{"name": "rex"}, DOG]),
+        (Page[AnyPet], Page(Dog()), {"item": DOG}),
+        (pydantic.SerializeAsAny[User], STORED, vars(STORED)),
+    ],
+)
+def test_serialize_as_any_sends_the_fields_of_a_subclass(annotation, value, expected):
+    assert plain_results(annotation, value) == [expected] * 2
+    model, home = model_with(annotation, value)
+    assert plain_results(model, home) == [{"part": expected}] * 2
+    assert plain_results(model, {"part": value})[1] == {"part": expected}
+
+
+def test_serialize_as_any_leaves_the_fields_of_a_record_narrowed():
+    annotation = pydantic.SerializeAsAny[Page[User]]
+    assert plain_results(annotation, Page(STORED)) == [{"item": {"name": "ada"}}] * 2
+
+
+POLYMORPHIC = {"polymorphic_serialization": True}
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored"),
+    [
+        family(same, pydantic.BaseModel, **POLYMORPHIC),
+        family(pydantic.dataclasses.dataclass(config=POLYMORPHIC)),
+    ],
+)
+def test_polymorphic_class_sends_the_fields_of_a_subclass_from_level_12(kind, stored):
+    expected = {"name": "ada", "password_hash": SECRET}
+    assert plain_results(list[kind], [stored]) == [[expected]] * 2
+    assert plain_results(*model_with(kind, stored)) == [{"part": expected}] * 2
+    assert result_at_level_11(*model_with(kind, stored)) == {"part": {"name": "ada"}}
+
+
+def test_call_of_level_11_ignores_serialize_as_any():
+    assert result_at_level_11(*model_with(AnyPet, Dog())) == {"part": {"name": "rex"}}
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("extra", ["ignore", "allow"])
+def test_narrowed_model_keeps_a_field_that_is_named_like_an_alias(extra):
+    class Customer(pydantic.BaseModel, extra=extra):
+        provider: str = pydantic.Field(alias="id")
+        id: str = pydantic.Field("", alias="customer")
+
+    class StoredCustomer(Customer):
+        password_hash: str = SECRET
+
+    stored = StoredCustomer(id="c1", customer="ada", note="new")
+    expected = {"provider": "c1", "id": "ada"} | ({"note": "new"} if extra == "allow" else {})
+    assert plain_results(Customer, stored) == [expected] * 2
+    assert result_at_level_11(Customer, stored)["id"] == ""
+
+
+Score = namedtuple("Score", "player points")
+
+
+class Win(Score):
+    points: User
+
+
+@pytest.mark.essential
+def test_named_tuple_without_annotations_is_sent():
+    assert plain_results(list[Score], [Score("ada", 3)]) == [[["ada", 3]]] * 2
+
+
+def test_named_tuple_with_some_annotations_is_narrowed_from_level_12():
+    assert plain_results(Win, Win("bob", STORED)) == [["bob", {"name": "ada"}]] * 2
+    assert result_at_level_11(Win, Win("bob", STORED)) == ["bob", vars(STORED)]
 
 
 def test_query_sends_only_the_annotated_fields_of_an_unrelated_record():

@@ -19,6 +19,13 @@ from typing import (
 )
 
 from clusterconsensus.codec.records import field_names, is_model, is_named_tuple, is_typed_dict
+from clusterconsensus.util.annotations import attribute_hint, attribute_names
+
+UNRESOLVED = sentinel("UNRESOLVED")
+"""The type of a field whose annotation uses a name that is undefined in the module of its class.
+
+Within a model, pydantic also finds such a name in the scope of that model.
+"""
 
 _QUALIFIERS = (Final, Required, NotRequired, ReadOnly)
 
@@ -117,10 +124,31 @@ def _declared_types(cls: Any) -> Mapping[str, Any]:
     return hints if names is None else {name: hints.get(name, Any) for name in names}
 
 
-def field_types(annotation: Any) -> dict[str, Any]:
+@lru_cache(maxsize=1024)
+def _complete_types(cls: Any) -> Mapping[str, Any]:
+    names = cls._fields if is_named_tuple(cls) else field_names(cls)
+    try:
+        hints = _declared_types(cls)
+    except NameError:
+        hints = {name: _hint_of(cls, name) for name in attribute_names(cls)}
+    return hints if names is None else {name: hints.get(name, Any) for name in names}
+
+
+def _hint_of(cls: Any, name: str) -> Any:
+    try:
+        return attribute_hint(cls, name, may_import=True, include_extras=True)
+    except NameError:
+        return UNRESOLVED
+
+
+def field_types(annotation: Any, *, is_complete: bool = False) -> dict[str, Any]:
     """Return the annotation of each field by name, or {} unless the class ``has_fields``.
 
     Type arguments are filled in, those of base classes too: ``Page[int]`` gives ``{"item": int}``.
+
+    Arguments:
+        is_complete: Whether each field gets a type: ``Any`` if a named tuple does not annotate it,
+            and ``UNRESOLVED`` in place of the ``NameError``.
 
     Raises:
         NameError: a field's annotation uses a name that is undefined at run time.
@@ -128,11 +156,12 @@ def field_types(annotation: Any) -> dict[str, Any]:
     cls = class_of(annotation)
     if not has_fields(cls):
         return {}
-    found = dict(_declared_types(cls))
+    types_of = _complete_types if is_complete else _declared_types
+    found = dict(types_of(cls))
     for base in vars(cls).get("__orig_bases__", cls.__bases__):
         if has_fields(class_of(base)) and not is_model(cls):
-            declared = _declared_types(class_of(base))
-            inherited = field_types(base).items()
+            declared = types_of(class_of(base))
+            inherited = field_types(base, is_complete=is_complete).items()
             found |= {name: each for name, each in inherited if found.get(name) == declared[name]}
     scope = _scope_of(annotation)
     return {name: substituted(each, scope) for name, each in found.items()}

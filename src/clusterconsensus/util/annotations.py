@@ -37,7 +37,9 @@ def bare_signature(
     return inspect.signature(MethodType(copy, object()) if is_bound else copy)
 
 
-def function_hints(function: Callable[..., object], names: Container[str]) -> dict[str, Any]:
+def function_hints(
+    function: Callable[..., object], names: Container[str], *, include_extras: bool = False
+) -> dict[str, Any]:
     """Return the types of the named parameters, or of "return". Other annotations may be invalid.
 
     Raises:
@@ -48,7 +50,8 @@ def function_hints(function: Callable[..., object], names: Container[str]) -> di
         __annotations__={name: each for name, each in annotations.items() if name in names},
         __type_params__=getattr(function, "__type_params__", ()),
     )
-    return get_type_hints(holder, getattr(inspect.unwrap(function), "__globals__", {}))
+    module = getattr(inspect.unwrap(function), "__globals__", {})
+    return get_type_hints(holder, module, include_extras=include_extras)
 
 
 def class_hints(kind: type, *, include_extras: bool = False) -> dict[str, Any]:
@@ -74,7 +77,7 @@ def attribute_names(kind: type) -> list[str]:
 
 
 @lru_cache(maxsize=1024)
-def attribute_hint(kind: type, name: str, *, may_import: bool) -> Any:
+def attribute_hint(kind: type, name: str, *, may_import: bool, include_extras: bool = False) -> Any:
     """Return the type of one attribute of a class. Other annotations may be invalid.
 
     Arguments:
@@ -91,7 +94,7 @@ def attribute_hint(kind: type, name: str, *, may_import: bool) -> Any:
             module = getattr(sys.modules.get(base.__module__), "__dict__", {})
             holder = SimpleNamespace(__annotations__={name: annotations[name]})
             names = module if may_import else loaded_names(module)
-            return get_type_hints(holder, names, {**vars(base), **names})[name]
+            return get_type_hints(holder, names, {**vars(base), **names}, include_extras)[name]
     raise KeyError(name)
 
 

@@ -4,6 +4,7 @@ from collections import abc
 from inspect import Parameter
 from types import GenericAlias
 from typing import (
+    Annotated,
     Any,
     NotRequired,
     ReadOnly,
@@ -56,6 +57,8 @@ def parameter_type(parameter: Parameter, annotation: Any) -> Any:
 def result_type(annotation: Any) -> Any:
     """Return the type in which a result travels. An iterator or a view travels as a list."""
     cls = class_of(annotation)
+    if cls is Annotated:
+        return Annotated[result_type(annotation.__origin__), *annotation.__metadata__]
     if cls in ITERATORS or cls in _VIEWS:
         arguments = get_args(annotation) or (Any, Any)
         item = GenericAlias(tuple, arguments) if cls is abc.ItemsView else arguments[0]

@@ -1,8 +1,9 @@
 """Gives each record in a result only the fields of its annotated class.
 
 A subclass, or a dict in place of a record, may have further fields that the caller must not see.
-An untyped part of the annotation lets every field through. A view or a generator in place of an
-abstract collection becomes a plain container, so that it can be encoded.
+An untyped part of the annotation lets every field through, and ``codec.polymorphism`` those of a
+subclass. A view or a generator in place of an abstract collection becomes a plain container, so
+that it can be encoded.
 
 A *strict* place also refuses a record or container where the annotation has another shape, because
 no annotation would limit its fields. It skips the fields whose annotation names no record.
@@ -15,13 +16,14 @@ from annotationlib import type_repr
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from itertools import chain, islice, repeat
 from typing import Any, Protocol
 
 from msgspec import UNSET, Struct, ValidationError, msgpack
 
 from clusterconsensus.codec.annotations import (
+    UNRESOLVED,
     alternatives,
     annotations_in,
     class_of,
@@ -30,7 +32,8 @@ from clusterconsensus.codec.annotations import (
 )
 from clusterconsensus.codec.kinds import ABSTRACT, LEAVES, Shape, kind_of
 from clusterconsensus.codec.models import convert, encode
-from clusterconsensus.codec.part_types import UNDECLARED, Form, forms_of
+from clusterconsensus.codec.part_types import UNDECLARED, Form, forms_of, part_types_of
+from clusterconsensus.codec.polymorphism import as_any, as_any_alternatives, is_polymorphic
 from clusterconsensus.codec.records import (
     column_of,
     field_names,
@@ -38,7 +41,9 @@ from clusterconsensus.codec.records import (
     has_hook,
     is_attrs,
     is_model,
+    is_named_tuple,
     is_record,
+    new_model,
     origin_of,
     tag_of,
     values_of,
@@ -47,23 +52,70 @@ from clusterconsensus.codec.records import (
 type _Columns = Iterator[tuple[Place, Iterable[Any]]]
 
 
+@dataclass
+class _Whole:
+    """What the places of one annotation share."""
+
+    is_at_level_11: bool
+    """Whether they serve the calls that were logged below ``SUBCLASS_FIELDS_LEVEL``."""
+    places: list[Place] = field(default_factory=list)
+    """The inner places, which a recursive record reaches again."""
+
+    def forms_of(self, option: Any) -> Iterable[Form]:
+        return map(_at_level_11, forms_of(option)) if self.is_at_level_11 else forms_of(option)
+
+    def field_types(self, record: Any) -> dict[str, Any]:
+        return field_types(record) if self.is_at_level_11 else part_types_of(record)
+
+    def marked(self, annotations: list[Any]) -> list[Any]:
+        """Return the alternatives of some annotations that ``SerializeAsAny`` marks."""
+        return [] if self.is_at_level_11 else [*chain(*map(as_any_alternatives, annotations))]
+
+
+def _at_level_11(form: Form) -> Form:
+    """Return a form with only its annotated fields. An unresolved one raises ``NameError``."""
+    types = field_types(form.cls)
+    if has_fields(form.cls) and is_named_tuple(form.cls) and (*types,) != form.cls._fields:
+        return replace(form, fields=dict(enumerate(types.values())))
+    return form
+
+
+def _with_marked_parts(form: Form) -> Form:
+    """Pass ``SerializeAsAny`` on to the parts of a container. A record's fields stay narrowed."""
+    if has_fields(form.cls) and is_record(form.cls):
+        return form
+
+    def marked(part: Any) -> Any:
+        return part if part in (UNDECLARED, UNRESOLVED) else as_any(part)
+
+    fields = {key: marked(part) for key, part in form.fields.items()}
+    return replace(form, fields=fields, keys=marked(form.keys), others=marked(form.others))
+
+
 class Place:
     """One place of an annotation, such as the items of a list.
 
     Arguments:
         options: The ``alternatives`` of the annotation.
+        marked: Those of them that ``SerializeAsAny`` marks.
         is_in_model: Whether pydantic encodes the values, and so decides on a dict's keys.
         is_strict: Whether a value of another shape raises ``TypeError``.
-        known: The places of the whole annotation, which a recursive record reaches again.
     """
 
     def __init__(
-        self, options: list[Any], *, is_in_model: bool, is_strict: bool, known: list[Place]
+        self,
+        options: list[Any],
+        marked: list[Any],
+        whole: _Whole,
+        *,
+        is_in_model: bool,
+        is_strict: bool,
     ) -> None:
         self._options = options
+        self._marked = marked
         self._is_in_model = is_in_model
         self._is_strict = is_strict and not is_in_model
-        self._known = known
+        self._whole = whole
         self._rules: dict[type, _Rule | None] = {}
         self._unchanged = set(LEAVES)
         """The classes whose values never need a change, as far as they have occurred."""
@@ -125,13 +177,18 @@ class Place:
 
     def _new_rule(self, cls: type) -> _Rule | None:
         """Return how the values of a class are narrowed here, or None if they stay as they are."""
-        if kind_of(cls).shape is Shape.RECORD and (record := _record_for(cls, self._options)):
-            types = {name: [each] for name, each in field_types(record).items()}
-            fields = self._places(types, is_model=is_model(record))
-            is_needed = fields or class_of(record) is not cls or _encodes_any_attribute(cls)
-            return _Record(class_of(record), fields) if is_needed else None
         shape = kind_of(cls).shape
-        forms = [form for each in self._options for form in forms_of(each)]
+        if shape is Shape.RECORD and (record := _record_for(cls, self._options)):
+            return self._record_rule(cls, record)
+        if self._options == [UNRESOLVED]:
+            if shape in (Shape.SEQUENCE, Shape.SET):
+                return _Items(self)
+            return None if shape is Shape.SCALAR else _Unresolved(self._options)
+        forms = [
+            _with_marked_parts(form) if each in self._marked else form
+            for each in self._options
+            for form in self._whole.forms_of(each)
+        ]
         is_lazy = shape is Shape.UNKNOWN and issubclass(cls, Iterable)
         if is_lazy and any(form.cls in ABSTRACT for form in forms):
             shape = Shape.MAPPING if issubclass(cls, Mapping) else Shape.SEQUENCE
@@ -164,6 +221,18 @@ class Place:
         )
         return _Keyed(None if keeps_keys else frozenset(types), self._places(types))
 
+    def _record_rule(self, cls: type, record: Any) -> _Rule | None:
+        """Return the rule for the records of a class, which stand for the annotation ``record``."""
+        is_at_level_11 = self._whole.is_at_level_11
+        base = class_of(record)
+        is_requested = record in self._marked or (is_polymorphic(base) and not is_at_level_11)
+        if is_requested and base in cls.__mro__[1:]:
+            record = cls
+        types = {name: [each] for name, each in self._whole.field_types(record).items()}
+        fields = self._places(types, is_model=is_model(record))
+        is_needed = fields or class_of(record) is not cls or _encodes_any_attribute(cls)
+        return _Record(class_of(record), fields, is_at_level_11) if is_needed else None
+
     def _places[K](self, types: dict[K, list[Any]], *, is_model: bool = False) -> dict[K, Place]:
         inner = ((key, self._inner(each, is_model=is_model)) for key, each in types.items())
         return {key: place for key, place in inner if place}
@@ -171,27 +240,39 @@ class Place:
     def _inner(
         self, annotations: list[Any], *, is_model: bool = False, with_scalars: bool = False
     ) -> Place | None:
-        options = _options_to_narrow(annotations, with_scalars=with_scalars)
+        whole = self._whole
+        options = _options_to_narrow(annotations, whole, with_scalars=with_scalars)
         is_in_model = self._is_in_model or is_model
-        for place in self._known:
-            if place._options == options and place._is_in_model == is_in_model:
-                return place
+        if UNRESOLVED in annotations and not is_in_model:  # in a model, pydantic narrows it
+            options = [UNRESOLVED]
         if not options:
             return None
-        place = Place(
-            options, is_in_model=is_in_model, is_strict=self._is_strict, known=self._known
-        )
-        self._known.append(place)
+        marked = whole.marked(annotations)
+        for place in whole.places:
+            if (place._options, place._marked, place._is_in_model) == (
+                options,
+                marked,
+                is_in_model,
+            ):
+                return place
+        place = Place(options, marked, whole, is_in_model=is_in_model, is_strict=self._is_strict)
+        whole.places.append(place)
         return place
 
 
-def place_of(annotation: Any, *, is_strict: bool = False) -> Place | None:
+def place_of(
+    annotation: Any, *, is_strict: bool = False, is_at_level_11: bool = False
+) -> Place | None:
     """Return the outermost place of a result's annotation, or None if no value needs a change."""
-    options = _options_to_narrow([annotation], with_scalars=is_strict)
-    return Place(options, is_in_model=False, is_strict=is_strict, known=[]) if options else None
+    whole = _Whole(is_at_level_11)
+    options = _options_to_narrow([annotation], whole, with_scalars=is_strict)
+    marked = whole.marked([annotation])
+    return (
+        Place(options, marked, whole, is_in_model=False, is_strict=is_strict) if options else None
+    )
 
 
-def _options_to_narrow(annotations: list[Any], *, with_scalars: bool) -> list[Any]:
+def _options_to_narrow(annotations: list[Any], whole: _Whole, *, with_scalars: bool) -> list[Any]:
     """Return the alternatives of some annotations, or none if their values need no change.
 
     Arguments:
@@ -202,7 +283,7 @@ def _options_to_narrow(annotations: list[Any], *, with_scalars: bool) -> list[An
     is_needed = with_scalars or any(
         has_fields(each) or (isinstance(each, type) and each in ABSTRACT) for each in inner
     )
-    is_open = any(form.is_open for each in options for form in forms_of(each))
+    is_open = any(form.is_open for each in options for form in whole.forms_of(each))
     return options if is_needed and not is_open else []
 
 
@@ -214,7 +295,7 @@ def _record_for(cls: type, options: list[Any]) -> Any:
         generic = (each for each in records if origin_of(class_of(each)) is base)
         if found := next(chain(exact, generic), None):
             return found
-    if len(records) == 1 and field_types(records[0]).keys() <= set(_names_of(cls)):
+    if len(records) == 1 and set(_names_of(class_of(records[0]))) <= set(_names_of(cls)):
         return records[0]
     return None
 
@@ -279,6 +360,7 @@ class _Record(_Rule):
 
     annotated: Any
     fields: dict[str, Place]
+    is_at_level_11: bool
 
     def changes(self, values: list[Any]) -> bool:
         if type(values[0]) is not self.annotated:
@@ -301,7 +383,9 @@ class _Record(_Rule):
         }
         if not is_exact and is_model(cls):
             extra = getattr(value, "model_extra", None) or {}  # dropped unless the class has them
-            return cls.model_construct(**extra | fields)
+            if self.is_at_level_11:
+                return cls.model_construct(**extra | fields)
+            return new_model(cls, fields, extra)
         if not is_exact and issubclass(cls, Struct):
             return cls(**fields)
         record = copy(value) if is_exact else object.__new__(cls)
@@ -417,6 +501,16 @@ class _Mismatch(_Rule):
                 return value
         expected = " | ".join(map(type_repr, self.options))
         raise _mismatch_error(f"{type(value).__name__} in place of {expected}")
+
+
+class _Unresolved(_Mismatch):
+    """A record or mapping under an ``UNRESOLVED`` field, outside the model that could narrow it."""
+
+    def narrowed(self, value: Any) -> Any:
+        raise TypeError(
+            f"the result has a {type(value).__name__} in a field whose type only pydantic can "
+            "resolve: return an instance of the annotated model, not a dict"
+        )
 
 
 def _mismatch_error(found: str) -> TypeError:
