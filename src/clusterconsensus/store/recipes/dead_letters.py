@@ -38,6 +38,9 @@ PAGE = 16
 
 MAX_LISTED = 1000
 
+ALL = sentinel("ALL")
+"""Selects all dead letters. None must not, because it is what a missing id looks like."""
+
 
 class DeadLetter(msgspec.Struct, frozen=True):
     """A queue entry that is not delivered again. Details that were not recorded are empty."""
@@ -142,8 +145,8 @@ class DeadLetters:
             )
         return letters
 
-    async def remove(self, id: str | None, deadline: Deadline, *, requeue: bool) -> int:
-        """Requeue or discard one dead letter, or all if ``id`` is None; return their number.
+    async def remove(self, id: str | ALL, deadline: Deadline, *, requeue: bool) -> int:
+        """Requeue or discard one dead letter, or all of them, and return their number.
 
         In a queue of tasks, ``id`` may also be a task's id, for which all dead letters are
         searched.
@@ -177,15 +180,15 @@ class DeadLetters:
             logger.warning("%s is requeued, because its job had not started", entry)
         return is_requeued
 
-    def _search_range(self, id: str | None) -> tuple[bytes, bytes, str]:
+    def _search_range(self, id: str | ALL) -> tuple[bytes, bytes, str]:
         """Return the start and end of the keys to search for ``id``, and the task id to match.
 
-        An entry's id selects one key. None, or a task's id, selects all dead letters. The returned
-        task id is empty unless ``id`` is a task's.
+        An entry's id selects one key. ``ALL``, or a task's id, selects all dead letters. The
+        returned task id is empty unless ``id`` is a task's.
         """
         start_of_all = self._keys.dead
         end_of_all = end_of_directory(start_of_all)
-        if id is None:
+        if id is ALL:
             return start_of_all, end_of_all, ""
         key = self._key(id)  # also checks the type of ``id``
         # An entry's id always has a slash, so an id without one is a task's. ``plain_id`` brings
