@@ -150,7 +150,7 @@ def test_block_ends_a_direct_entry_of_its_body(store, let_go, is_stacked):
 def test_stack_that_released_early_leaves_its_threads_next_request_alone(store, threads, second):
     lock, one = store.lock("l"), threads[0]
     end = one(released_early, stacked, lock)
-    _, end_second = one(second, lock)  # from Python 3.15 on, a dropped stack would release the lock
+    _, end_second = one(second, lock)
     one(end)
     assert len(lock.contenders()) == 1
     one(end_second)
@@ -182,15 +182,6 @@ def test_reentry_is_refused_only_in_the_context_of_the_entry(store, threads, for
         threads[0](form, lock)
     threads[0](end)
     assert not lock.describe()
-
-
-def test_dropped_stack_releases_its_lock(store):
-    lock, rival = store.lock("l"), ThreadPoolExecutor(1)
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(lock)
-        stack.pop_all()
-    with rival:
-        assert rival.submit(store.lock("l").acquire, timeout=PATIENCE).result()
 
 
 @pytest.mark.parametrize("form", [stacked, direct, dependency])

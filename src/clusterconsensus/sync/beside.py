@@ -6,6 +6,7 @@ from typing import Any, Protocol
 
 from clusterconsensus.sync.block import Block
 from clusterconsensus.sync.wrapper import AnyBridge
+from clusterconsensus.util.lasting_blocks import lasting
 
 
 class Blocking[AsyncT_co](Protocol):
@@ -18,6 +19,7 @@ class Blocking[AsyncT_co](Protocol):
     def _async(self) -> AsyncT_co: ...
 
 
+@lasting
 @contextmanager
 def beside[AsyncT_co, MadeT](
     participant: Blocking[AsyncT_co],
