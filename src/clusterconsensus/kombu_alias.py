@@ -2,6 +2,7 @@
 
 Kombu has no entry point for transports, but every Celery process loads those of serializers. This
 module therefore also runs in programs that use another broker: it must stay cheap, and never raise.
+If all imports are lazy, Kombu loads them too late, so ``_clusterconsensus_startup`` imports this.
 """
 
 from contextlib import suppress

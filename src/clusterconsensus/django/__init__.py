@@ -7,7 +7,10 @@
 ``testing`` gives each test of a project an empty store, and ``real_store`` refuses other tests.
 """
 
-from clusterconsensus.django import checks  # noqa: F401 - the import registers them
+from importlib import import_module
+
 from clusterconsensus.django.stores import start_member, store_of
+
+import_module(f"{__name__}.checks")  # registers them; PYTHON_LAZY_IMPORTS would skip a statement
 
 __all__ = ["start_member", "store_of"]
