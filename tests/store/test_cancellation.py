@@ -9,6 +9,7 @@ from clusterconsensus.jobs import Jobs
 from clusterconsensus.store import QuotaExceededError, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Append
 from clusterconsensus.store.model.operations import SetQuota, Transaction
+from clusterconsensus.store.model.validation import walk
 from clusterconsensus.store.recipes import cancellation
 from clusterconsensus.store.recipes.consumer import LOOP_LENGTH
 from clusterconsensus.testing import BlockingTemporaryStore
@@ -142,7 +143,8 @@ async def test_clear_takes_small_steps_and_ends_beside_faster_producers(cluster)
 
 
 @in_virtual_time
-async def test_clear_of_a_full_store_continues_after_a_timeout(cluster):
+async def test_clear_of_a_full_store_continues_after_a_timeout(cluster, monkeypatch):
+    monkeypatch.setattr(cancellation, "PAGES_PER_RUN", 1)
     queue = cluster.process().queue("x")
     for _ in range(300):
         await cluster.apply(Append(b"x", b"old"))
@@ -177,3 +179,48 @@ async def test_cancelling_one_backoff_leaves_the_timer_of_another(cluster):
     first, last = [kv.key.decode() for kv in (await store.range("queue/x/tries/due/")).kvs]
     assert await queue.cancel(next(id for id in ids if last.endswith(id)))
     assert [kv.key.decode() for kv in (await store.range("queue/x/tries/due/")).kvs] == [first]
+
+
+@in_virtual_time
+@pytest.mark.parametrize("delay", [0, 100])
+async def test_clear_removes_adjacent_entries_with_few_operations(cluster, delay):
+    store = cluster.process()
+    await store.queue("x").put_many(["x"] * 1100, delay=delay)
+    cluster.reset_counts()
+    assert (await store.queue("x").clear(), await keys(store)) == (1100, [])
+    assert sum(1 for change in cluster.changes for _ in walk(change)) < 25
+
+
+@in_virtual_time
+async def test_clear_spares_a_dead_letter_between_waiting_entries(cluster):
+    queue = cluster.process().queue("x", max_tries=1)
+    first, *_ = await queue.put_many(["a", "b", "c"])
+    await fail(queue)
+    await fail(queue)
+    await queue.revive(first)
+    assert await queue.clear() == 2
+    assert [(each.value, each.error) for each in await queue.dead_letters()] == [
+        (b"b", "ValueError")
+    ]
+
+
+@in_virtual_time
+async def test_clear_leaves_no_timer_if_runs_of_delayed_entries_overlap(cluster, monkeypatch):
+    monkeypatch.setattr(cancellation, "MAX_OPERATIONS", 1)
+    monkeypatch.setattr(cancellation, "PAGES_PER_RUN", 2)
+    store = cluster.process()
+    for priority, delay in ((1, 100), (3, 200), (2, 300)):
+        await store.queue("x").put("x", priority=priority, delay=delay)
+    assert (await store.queue("x").clear(), await keys(store)) == (3, [])
+
+
+@pytest.mark.essential
+@in_virtual_time
+async def test_missing_id_selects_no_dead_letter(cluster):
+    queue = cluster.process().queue("x", max_tries=1)
+    await queue.put("dead")
+    await fail(queue)
+    for remove in (queue.discard, queue.revive):
+        with pytest.raises(TypeError, match="must be a str, got None"):
+            await remove(None)
+    assert await queue.discard() == 1

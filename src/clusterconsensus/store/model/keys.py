@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from clusterconsensus.errors import InvalidChangeError
-from clusterconsensus.store.model.limits import MAX_KEY_BYTES
+from clusterconsensus.store.model.limits import MAX_KEY_BYTES, check_depth
 from clusterconsensus.store.model.operations import (
     Compare,
     CompareTarget,
@@ -32,7 +32,7 @@ def encoded(text: Text) -> bytes:
     raise TypeError(f"keys, values and names must be str or bytes, got {text!r:.80}")
 
 
-def in_bytes[PartT: msgspec.Struct](part: PartT) -> PartT:
+def in_bytes[PartT: msgspec.Struct](part: PartT, depth: int = 1) -> PartT:
     """Return a comparison or an operation with its keys and values as bytes instead of strings.
 
     A transaction's parts are converted too, and malformed conditions raise ``InvalidChangeError``.
@@ -43,11 +43,12 @@ def in_bytes[PartT: msgspec.Struct](part: PartT) -> PartT:
         name: encoded(value) for name, value in text_fields.items() if not isinstance(value, bytes)
     }
     if isinstance(part, Transaction):
+        check_depth(depth)
         for comparison in part.compare:
             _check_comparison(comparison)
         # A transaction has no keys or values of its own; they are all in its parts.
         replacements = {
-            name: tuple(map(in_bytes, getattr(part, name)))
+            name: tuple([in_bytes(each, depth + 1) for each in getattr(part, name)])
             for name in ("compare", "success", "failure")
         }
     return msgspec.structs.replace(part, **replacements) if replacements else part
@@ -60,9 +61,9 @@ def _check_comparison(comparison: object) -> None:
     the wrong one set, it would silently compare with an empty value or with 0.
     """
     if not isinstance(comparison, Compare):
-        raise InvalidChangeError(
-            f"the conditions of a transaction must be Compare objects, got {comparison!r:.80}; "
-            "pass operations as success=[...]"
+        raise InvalidChangeError(  # the repr of a nested transaction could overflow the stack
+            "the conditions of a transaction must be Compare objects, got "
+            f"{type(comparison).__name__}; pass operations as success=[...]"
         )
     if comparison.target == CompareTarget.VALUE:
         if comparison.number != 0 and not comparison.value:

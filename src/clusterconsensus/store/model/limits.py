@@ -219,3 +219,9 @@ class SharedBudget:
                 f"the results exceeded the limit of {MAX_BATCH_RESULT_BYTES} bytes per batch or "
                 f"{MAX_ENTRY_RESULT_BYTES} bytes per log entry; submit the change again"
             )
+
+
+def check_depth(depth: int) -> None:
+    """Refuse a transaction at a depth beyond the limit. The outermost one has the depth 1."""
+    if depth > MAX_DEPTH:
+        raise InvalidOperationError(f"transactions are nested more than {MAX_DEPTH} deep")

@@ -18,11 +18,11 @@ from clusterconsensus.store.model.errors import (
 )
 from clusterconsensus.store.model.keys import key_bounds as key_bounds
 from clusterconsensus.store.model.limits import (
-    MAX_DEPTH,
     MAX_INTEGER,
     MAX_TOTAL_OPERATIONS,
     VALIDATION_STEPS,
     Cost,
+    check_depth,
     check_key,
     check_lease,
     check_value,
@@ -106,8 +106,7 @@ def walk(change: Change, limit: float = MAX_TOTAL_OPERATIONS) -> Iterator[Change
     transactions = [(change, 1)] if isinstance(change, Transaction) else []
     total = 0
     for transaction, depth in transactions:  # the list grows
-        if depth > MAX_DEPTH:
-            raise InvalidOperationError(f"transactions are nested more than {MAX_DEPTH} deep")
+        check_depth(depth)
         for parts in (transaction.compare, transaction.success, transaction.failure):
             if len(parts) > MAX_OPERATIONS:
                 raise TooManyOperationsError(

@@ -1,10 +1,13 @@
 """Removes waiting entries from a work queue.
 
 Each entry goes with all its keys in one conditional transaction, which fails if a consumer has
-claimed it. The log orders the two, so exactly one of them wins.
+claimed it. The log orders the two, so exactly one of them wins. ``clear`` first tries to remove a
+whole *run* of adjacent entries in that way, with conditions and deletions of ranges.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
+from itertools import batched
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -18,6 +21,7 @@ from clusterconsensus.store.model.operations import (
     CompareResult,
     CompareTarget,
     Delete,
+    DeleteResult,
     Range,
     Transaction,
     TransactionResult,
@@ -30,6 +34,9 @@ SEARCH_PAGE = 2000
 
 TASKS_PAGE = 32
 """Tasks that one request clears. Their records are read and written too."""
+
+PAGES_PER_RUN = 8
+"""A run is this many times as long as a page of entries that are removed one by one."""
 
 HALF_MILLISECOND = 0.0005
 
@@ -81,16 +88,64 @@ class Cancellation:
         page_size = min(max_page, MAX_VALUE_BYTES // bytes_per_removal)
         # Delayed entries go first, so that the second pass finds one whose delay ends meanwhile.
         for prefix in (keys.timers, keys.entries):
-            async for page in self._pages(prefix, page_size, before.revision):
-                # Time out only after a removal, so that even a tiny timeout allows progress.
-                if count and self._deadline.has_passed:
-                    raise WaitTimeoutError(
-                        f"timed out after removing {count} entries of {self._label}"
-                    )
-                count += await self._remove_page(page)
+            async for run in self._pages(prefix, page_size * PAGES_PER_RUN, before.revision):
+                self._check_time(count)
+                removed = 0 if self._task_keys else await self._remove_run(run, before.revision)
+                if removed:
+                    count += removed
+                    continue
+                for page in batched(run, page_size, strict=False):
+                    self._check_time(count)
+                    count += await self._remove_page(page)
         return count
 
-    async def _remove_page(self, page: list[bytes]) -> int:
+    def _check_time(self, count: int) -> None:
+        """Time out only after a removal, so that even a tiny timeout allows progress."""
+        if count and self._deadline.has_passed:
+            raise WaitTimeoutError(f"timed out after removing {count} entries of {self._label}")
+
+    async def _remove_run(self, run: list[bytes], revision: int) -> int:
+        """Remove all entries of a run or none, and return their number.
+
+        ``run`` has the keys of entries or of their timers, as they were in ``revision``. It cannot
+        be removed if it has a taken entry, or if another entry or a dead letter lies within it.
+        """
+        keys = self._keys
+        is_delayed = run[0].startswith(keys.timers)
+        names = {
+            keys.parse_timer(key)[1] if is_delayed else key.removeprefix(keys.entries)
+            for key in run
+        }
+        first, end = min(names), max(names) + b"\0"
+        entries, claims, tries, dead = (
+            (prefix + first, prefix + end)
+            for prefix in (keys.entries, keys.claims, keys.tries, keys.dead)
+        )
+        conditions = [
+            _at_most(entries, CompareTarget.CREATE, revision),
+            _at_most(dead, CompareTarget.VERSION, 0),  # it has a key among the tries
+        ]
+        deleted = [entries, tries]
+        if is_delayed:  # timers are sorted by time, so other entries may lie between theirs
+            query = Range(*entries, len(run), keys_only=True)
+            found = await self._store.ask(query, timeout=self._deadline.request_timeout)
+            if found.more or not names >= {kv.key.removeprefix(keys.entries) for kv in found.kvs}:
+                return 0
+            timers = run[0], run[-1] + b"\0"
+            conditions += [
+                _at_most(timers, CompareTarget.CREATE, revision),
+                _at_most(claims, CompareTarget.MOD, revision),
+                Compare(claims[0], CompareTarget.LEASE, CompareResult.EQUAL, range_end=claims[1]),
+            ]
+            deleted += [claims, timers]
+        else:
+            conditions.append(_at_most(claims, CompareTarget.VERSION, 0))
+        deletions = [Delete(*bounds) for bounds in deleted]
+        timeout = self._deadline.request_timeout
+        result = await self._store.transaction(conditions, deletions, timeout=timeout)
+        return cast(DeleteResult, result.responses[0]).deleted if result.succeeded else 0
+
+    async def _remove_page(self, page: Sequence[bytes]) -> int:
         """Remove waiting entries, given their keys or their timers', and return their number.
 
         In a queue of tasks, each task also has a record with its call's arguments. The same change
@@ -187,3 +242,9 @@ class Cancellation:
 
 def _exists(key: bytes) -> Compare:
     return Compare(key, CompareTarget.VERSION, CompareResult.GREATER, 0)
+
+
+def _at_most(bounds: tuple[bytes, bytes], field: CompareTarget, limit: int) -> Compare:
+    """Return the condition that no key in a range has a field above ``limit``."""
+    first, end = bounds
+    return Compare(first, field, CompareResult.LESS, limit + 1, range_end=end)
