@@ -93,6 +93,10 @@ PROJECT = {
         from django.utils import timezone
         from tasks import count_users, welcome
 
+        from clusterconsensus.django import store_of
+
+        kept = store_of().counter("kept")  # a parallel worker runs this when it receives a suite
+
 
         class ShopTests(TestCase):
             @classmethod
@@ -102,6 +106,7 @@ PROJECT = {
             def test_store_starts_empty(self):
                 for each in (cache, caches["own"]):
                     self.assertEqual((each.add("once", 1), each.get("class")), (True, None))
+                self.assertEqual(kept.add(), 1)
                 current_store().map("flags", bool).set("new", True)
                 self.assertEqual(self.client.get("/").json(), [1, 2, True])
                 run_tasks()
@@ -176,6 +181,7 @@ from django.core.cache import cache, caches
 from django.test import SimpleTestCase, override_settings
 
 from clusterconsensus.django import store_of
+from clusterconsensus.store import Store as AsyncStore
 from clusterconsensus.testing import BlockingTemporaryStore
 from django.core.exceptions import ImproperlyConfigured
 from tasks import count_users
@@ -190,6 +196,22 @@ class Tests(SimpleTestCase):
             with self.assertRaisesRegex(ImproperlyConfigured, "real store: set TEST_RUNNER"):
                 use()
 
+    def test_direct_use_is_refused(self):
+        for store in (others.lazy, others.eager, others.unshared):
+            for use in (store.counter("a").add, store.lock("a").acquire, store.queue("a").clear):
+                with self.assertRaisesRegex(ImproperlyConfigured, "real store: set TEST_RUNNER"):
+                    use()
+            with BlockingTemporaryStore() as own, own.redirect(store):
+                store.put("a", "1")
+
+    async def test_async_use_is_refused(self):
+        for options in ({"lazy": True}, {"shared": False}, {}):
+            with self.assertRaisesRegex(ImproperlyConfigured, "real store: set TEST_RUNNER"):
+                async with AsyncStore.from_env(**options):
+                    pass
+        with self.assertRaisesRegex(ImproperlyConfigured, "real store: set TEST_RUNNER"):
+            await others.async_client.delete("a")
+
     def test_accepted(self):
         store_of("others.temporary")
         store_of("others.in_temporary_directory")
@@ -199,13 +221,20 @@ class Tests(SimpleTestCase):
             store_of("unshared.store")
 """
 OTHER_STORES = """
+import os
 import tempfile
+from unittest import mock
 
+from clusterconsensus.store import Store as AsyncStore
 from clusterconsensus.sync import Store, StoreClient
 from clusterconsensus.testing import BlockingTemporaryStore
 
 client = StoreClient({address!r})
 lazy = Store.from_env(lazy=True)
+unshared = Store.from_env(shared=False)
+with mock.patch.dict(os.environ, CLUSTERCONSENSUS_ADDRESS={address!r}):
+    del os.environ["CLUSTERCONSENSUS_DIRECTORY"]
+    eager, async_client = Store.from_env(), AsyncStore.from_env()
 temporary = BlockingTemporaryStore()
 in_temporary_directory = Store("a", members=dict(a="127.0.0.1:0"), directory=tempfile.mkdtemp())
 """
@@ -219,7 +248,7 @@ def test_without_the_runner_only_a_temporary_store_is_accepted(tmp_path, short_p
     files["test_shop.py"] = WITHOUT_RUNNER
     files["others.py"] = OTHER_STORES.format(address=f"127.0.0.1:{free_ports(1)[0]}")
     output = run_tests(tmp_path, short_path, files, runner)
-    assert re.search("Ran 2 tests|2 passed", output), output
+    assert re.search("Ran 4 tests|4 passed", output), output
     assert not (tmp_path / "real").exists()
 
 

@@ -448,6 +448,7 @@ class LocalStore(StoreOnParticipant):
 
     async def start(self) -> None:
         """Start this member. Returns when it takes part, which may be before there is a master."""
+        self.internals.check_use()
         await self.participant.start()
         self._has_formed = bool(self.participant.status().cluster_id)
         await super().start()

@@ -20,6 +20,8 @@ from clusterconsensus.store.local import StoreOnParticipant as StoreOnParticipan
 from clusterconsensus.store.member.housekeeping import HistoryRetention
 from clusterconsensus.transport.base import Transport
 from clusterconsensus.transport.tls import Tls
+from clusterconsensus.util.django_tests import refuse_real_store
+from clusterconsensus.util.variables import text_of
 
 # These need an extra.
 lazy from clusterconsensus.store.client import StoreClient
@@ -158,7 +160,13 @@ class Store(LocalStore):
         """
         # The type is loose because calling the class returns a ``SharedStore`` if it is shared.
         make_member: Callable[..., Any] = cls
-        make: Callable[[], BaseStore] = functools.partial(create, make_member, _client, shared)
+
+        def make() -> BaseStore:
+            created: BaseStore = create(make_member, _client, shared)
+            directory = text_of("directory")
+            created.internals.check_use = functools.partial(refuse_real_store, directory)
+            return created
+
         if not lazy:
             return make()
         return LazyStore(make, may_run_member=shared != "process")
