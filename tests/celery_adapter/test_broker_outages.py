@@ -3,7 +3,7 @@
 import asyncio
 import random
 import signal
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from celery.app.task import Context
@@ -11,6 +11,7 @@ from kombu.exceptions import OperationalError
 
 from clusterconsensus import NoMasterError, OutcomeUnknownError, SessionExpiredError
 from clusterconsensus.celery import link
+from clusterconsensus.store.recipes.queue import Queue
 from clusterconsensus.sync.wrapper import wrapped
 from tests.celery_adapter.broker_site import Site
 from tests.support.patience import PATIENCE
@@ -170,9 +171,9 @@ def test_connection_check_fails_after_a_failed_send_and_after_a_close(app, outag
 
 def test_only_the_same_task_resumes_an_unknown_outcome(app, store, monkeypatch):
     unknown = OutcomeUnknownError("timed out", 1)
-    put = Mock(side_effect=[unknown, "id", "id", unknown])
+    put = AsyncMock(side_effect=[unknown, "id", "id", unknown])
     retry = Mock()
-    monkeypatch.setattr(type(store.queue("any")), "put", put)
+    monkeypatch.setattr(Queue, "_append", put)
     with app.connection_for_write() as connection:
         monkeypatch.setattr(link, "PROBE_SECONDS", PATIENCE)
         monkeypatch.setattr(connection.connect().link.store, "retry", retry)
@@ -187,8 +188,8 @@ def test_only_the_same_task_resumes_an_unknown_outcome(app, store, monkeypatch):
 
 
 def test_task_is_not_retried_if_its_outcome_cannot_be_determined(app, store, monkeypatch):
-    put = Mock(side_effect=SessionExpiredError("expired"))
-    monkeypatch.setattr(type(store.queue("any")), "put", put)
+    put = AsyncMock(side_effect=SessionExpiredError("expired"))
+    monkeypatch.setattr(Queue, "_append", put)
     errback = Mock()
     with pytest.raises(OperationalError, match="expired"):
         app.send_task("a", retry_policy={"errback": errback})

@@ -96,7 +96,7 @@ OPERATIONS = {
         "CacheResult",
     ),
     "AppendWith": Row(
-        "append_with queue value priority delay puts id_key", "submit", 6, "Appended"
+        "append_with queue value priority delay puts id_key is_new_task", "submit", 6, "Appended"
     ),
     "AppendMany": Row(
         "append_many queue entries priority delay revisions", "submit", 9, "Appended"
