@@ -8,6 +8,7 @@ import msgspec
 
 from clusterconsensus import Participant, query
 from clusterconsensus.runtime.environment import Environment
+from clusterconsensus.runtime.requests import query_slices
 from clusterconsensus.runtime.requests.query_slices import QuerySlices
 from clusterconsensus.util.clock import boot_seconds
 from tests.client import line_helpers
@@ -57,7 +58,10 @@ class Reports(Shop):
         return key
 
 
-async def start(shops):
+async def start(shops, max_turn_seconds=0.0):
+    """Start a member. By default, a delay of this process cannot lengthen its turns."""
+    timeouts = max_turn_seconds / SETTINGS.election_timeout_seconds
+    shops.monkeypatch.setattr(query_slices, "MAX_TURN_TIMEOUTS", timeouts)
     timeline.runs.clear()
     shops.monkeypatch.setattr(line_helpers, "Shop", Reports)
     member = functools.partial(Participant, environment=Environment(clock=timeline.clock))
@@ -71,8 +75,8 @@ def without_turns(monkeypatch):
     held = []
     with monkeypatch.context() as patch:
         patch.setattr(QuerySlices, "begin", lambda self: False)
-        patch.setattr(QuerySlices, "_take_turn", lambda self: held.append(self))
+        patch.setattr(QuerySlices, "_take_turn", lambda self, _: held.append(self))
         timeline.skipped_seconds += SETTINGS.apply_slice_seconds
         yield lambda: sum(len(queue) for each in held for queue in each._queues.values())
     for slices in held:
-        asyncio.get_running_loop().call_soon(slices._take_turn)
+        asyncio.get_running_loop().call_soon(slices._take_turn, 0.0)

@@ -4,6 +4,9 @@ A slice is measured from the start of its first query, so it includes what calle
 results, such as encoding them. A query that comes too late for its slice waits for a *turn*. Each
 function has its own queue, and the queues take turns, so that a quick query does not wait for all
 slow ones.
+
+A *pause* separates two turns. If the application's other tasks keep the event loop busy, queries
+get as much time as they do: the pause has fewer iterations, and the next turn lasts as long.
 """
 
 import asyncio
@@ -16,7 +19,11 @@ from contextvars import Context
 from clusterconsensus.runtime.requests.shared_future import SharedFuture
 
 PAUSE_ITERATIONS = 3
-"""The iterations of the event loop between two turns. A heartbeat or a call needs several."""
+"""The most iterations of the event loop in a pause. A heartbeat or a call needs several."""
+SHORTEST_PAUSE = 0.9
+"""The share of a turn's time after which its pause may end early. Turns overrun a little."""
+MAX_TURN_TIMEOUTS = 0.2
+"""The election timeouts to which a turn may grow."""
 
 
 class QuerySlices:
@@ -24,12 +31,14 @@ class QuerySlices:
 
     Arguments:
         clock: Returns the member's monotonic time, in seconds.
-        seconds: No query begins this long after the start of its slice.
+        seconds: The length of a slice, and the least length of a turn. No query begins afterwards.
+        election_seconds: The election timeout.
     """
 
-    def __init__(self, clock: Callable[[], float], seconds: float) -> None:
+    def __init__(self, clock: Callable[[], float], seconds: float, election_seconds: float) -> None:
         self._clock = clock
         self._seconds = seconds
+        self._max_seconds = MAX_TURN_TIMEOUTS * election_seconds
         self._loop = asyncio.get_running_loop()
         self.ends_at = -math.inf
         """Before this time a query may run. Afterwards its caller must ``begin`` or ``wait``."""
@@ -38,6 +47,8 @@ class QuerySlices:
         self._has_turns = False
         """Whether a turn is running or scheduled."""
         self._queues: OrderedDict[object, OrderedDict[SharedFuture, None]] = OrderedDict()
+        self._overdue: list[SharedFuture] = []
+        """The callers that give up unless the next turn reaches them."""
 
     def begin(self) -> bool:
         """Begin a slice, or return False if the caller must ``wait``."""
@@ -51,8 +62,12 @@ class QuerySlices:
     def _end_pause(self) -> None:
         self._must_pause = False
 
-    async def wait(self, query: Callable[..., object]) -> None:
-        """Wait for a query's turn, which lasts until the caller's next suspension."""
+    async def wait(self, query: Callable[..., object], seconds: float) -> bool:
+        """Wait for a query's turn, which lasts until the caller's next suspension.
+
+        Returns False if other queries have filled all turns for ``seconds``, and the next one too.
+        A pause alone thus fails no query.
+        """
         function = inspect.unwrap(query)
         key = getattr(function, "__code__", type(function))
         queue = self._queues.setdefault(key, OrderedDict())
@@ -60,22 +75,31 @@ class QuerySlices:
         queue[turn] = None
         if not self._has_turns:
             self._has_turns = True
-            self._pause(PAUSE_ITERATIONS)
+            self._pause(PAUSE_ITERATIONS, self._clock(), self._seconds)
+        timer = self._loop.call_later(seconds, self._overdue.append, turn)
         try:
             await turn
+            return turn not in queue
         finally:
+            timer.cancel()
             queue.pop(turn, None)
 
-    def _pause(self, iterations: int) -> None:
-        if iterations:
-            self._loop.call_soon(self._pause, iterations - 1, context=Context())
-        else:
-            self._take_turn()
+    def _pause(self, iterations: int, began_at: float, seconds: float) -> None:
+        """Let other work run for some iterations, or until it has taken ``seconds``."""
+        self._loop.call_soon(self._end_iteration, iterations, began_at, seconds, context=Context())
 
-    def _take_turn(self) -> None:
+    def _end_iteration(self, iterations: int, began_at: float, seconds: float) -> None:
+        paused_seconds = self._clock() - began_at
+        if iterations > 1 and paused_seconds < seconds:
+            self._pause(iterations - 1, began_at, seconds)
+        else:
+            self._take_turn(paused_seconds)
+
+    def _take_turn(self, paused_seconds: float) -> None:
         """Resume waiting callers for one slice, and schedule another turn if some remain."""
         queues = self._queues
-        ends_at = self._clock() + self._seconds
+        began_at = self._clock()
+        ends_at = began_at + max(self._seconds, min(paused_seconds, self._max_seconds))
         self.ends_at = ends_at
         is_over = False
         try:
@@ -89,6 +113,11 @@ class QuerySlices:
                 if not queue:
                     del queues[key]
         finally:
+            while self._overdue:
+                self._overdue.pop().settle()
             self._has_turns = bool(queues)
             if queues:
-                self._pause(PAUSE_ITERATIONS)
+                now = self._clock()
+                self._pause(
+                    PAUSE_ITERATIONS, now, max(self._seconds, (now - began_at) * SHORTEST_PAUSE)
+                )
