@@ -6,6 +6,7 @@ from clusterconsensus.client.attempts import TIMED_OUT
 from clusterconsensus.client.connector import (
     ForeignRefusalError,
     NotMemberError,
+    ResponseLostError,
 )
 from clusterconsensus.errors import (
     ConsensusError,
@@ -44,6 +45,16 @@ def refuses_format(failure: Exception) -> bool:
     if isinstance(failure, ForeignRefusalError):
         return not failure.is_temporary
     return type(failure) is ConsensusError and str(failure).startswith("invalid request body")
+
+
+def may_need_json(failure: Exception) -> bool:
+    """Return whether a body with attachments may have failed because it is not JSON.
+
+    A middleware that cannot parse a body may respond with any status, or close the connection.
+    """
+    if isinstance(failure, NotMemberError | ResponseLostError):
+        return not is_timeout(failure)
+    return refuses_format(failure)
 
 
 def rules_out(failure: Exception | None, *, has_seen_member: bool) -> bool:

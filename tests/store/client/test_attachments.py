@@ -58,6 +58,47 @@ def test_refused_attachments_are_sent_again_as_json(obstacle, monkeypatch):
 
 
 @pytest.mark.essential
+@pytest.mark.parametrize("failure", [500, 200, 429, "broken"])
+@pytest.mark.parametrize("is_executed", [False, True])
+def test_large_put_takes_effect_once_if_a_middleware_fails(failure, is_executed, monkeypatch):
+    async def middleware(responder, endpoint, headers, body, caller):
+        if "content-type" not in headers:
+            return await respond(responder, endpoint, headers, body, caller)
+        if is_executed:
+            await respond(responder, endpoint, headers, body, caller)
+        return Reply(500 if failure == "broken" else failure, {}, b"Internal Server Error")
+
+    async def main(rig):
+        client, store, _ = await recording_client(rig)
+        monkeypatch.setattr(rig_module, "respond", middleware)
+        if failure == "broken":
+            client.fault = lambda exchange: failure if VALUE in exchange.body else None
+        await client.put("a", VALUE, timeout=2)
+        entry = await store.entry("a")
+        assert (entry.value, entry.version) == (VALUE, 1)
+
+    simulate(main)
+
+
+@pytest.mark.essential
+def test_case_and_parameters_of_content_types_are_ignored(monkeypatch):
+    async def proxy(responder, endpoint, headers, body, caller):
+        headers["content-type"] = headers.get("content-type", "").title() + " ; charset=utf-8"
+        reply = await respond(responder, endpoint, headers, body, caller)
+        reply.headers["content-type"] = reply.headers["content-type"].title() + "; charset=utf-8"
+        return reply
+
+    async def main(rig):
+        client, _, bodies = await recording_client(rig)
+        monkeypatch.setattr(rig_module, "respond", proxy)
+        await client.put("a", VALUE)
+        assert len(bodies) == 1
+        assert await client.get("a") == VALUE
+
+    simulate(main)
+
+
+@pytest.mark.essential
 def test_large_put_is_freed_without_a_garbage_collection():
     async def main(rig):
         await rig.cluster("a")
