@@ -3,7 +3,13 @@
 from contextlib import suppress
 from typing import Any
 
+import msgspec
+
 from clusterconsensus.codec import MsgpackCodec
+from clusterconsensus.codec.canonical import canonical
+from clusterconsensus.codec.kinds import SETS
+from clusterconsensus.codec.models import encode_canonical
+from clusterconsensus.codec.nesting import kinds_in
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine import Machine, call, screen
 from clusterconsensus.machine.defaults.attachments import detach
@@ -11,12 +17,24 @@ from clusterconsensus.machine.methods.guard import is_call
 from clusterconsensus.state import Codec
 
 
-def as_submitted(state: object, change: Any) -> Any:
-    """Return the change that ``Participant.call`` would submit, or an invalid one unchanged."""
+def as_submitted(state: object, codec: Codec | None, change: Any) -> Any:
+    """Return the change that ``Participant.call`` would submit, or an invalid one as it is.
+
+    Its sets are sorted, so that a seed gives the same bytes in each process. Only the custom codec
+    of a state that is not a ``Machine`` gets them unchanged, because it may keep their type.
+    """
     if isinstance(state, Machine) and is_call(change):
         name, args, named = change
         with suppress(AttributeError, InvalidChangeError):
-            return call(state, getattr(type(state), name), args, named)[1]
+            method, submitted = call(state, getattr(type(state), name), args, named)
+            if method.takes_plain_data:  # its sets have become lists already
+                args, named = msgspec.msgpack.decode(encode_canonical([list(args), dict(named)]))
+                return [name, args, submitted[2] | named]
+            change = submitted
+    if isinstance(state, Machine) or isinstance(codec, MsgpackCodec | None):
+        with suppress(Exception):  # the codec will report it
+            if any(issubclass(kind, SETS) for kind in kinds_in(change)):
+                return canonical(change)
     return change
 
 

@@ -164,7 +164,7 @@ class OwnWorkload:
         return self._example
 
     def next(self, chance: Random) -> Any:
-        return as_submitted(self._example, self._draw(chance))
+        return as_submitted(self._example, self.codec, self._draw(chance))
 
     def is_read(self, call: Any) -> bool:
         return False

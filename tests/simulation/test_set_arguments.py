@@ -1,0 +1,81 @@
+"""The order of a set in a workload's change affects neither ``check_state`` nor a seed."""
+
+import itertools
+from dataclasses import dataclass
+
+import pytest
+from pydantic import BaseModel
+
+from clusterconsensus import Machine
+from clusterconsensus.codec import MsgpackCodec
+from clusterconsensus.simulation import check_state
+from clusterconsensus.simulation.machine_calls import as_submitted
+from clusterconsensus.state import Context
+
+COLLIDING = (0, 8, 16)
+"""Numbers whose order in a set is that of their insertion."""
+
+
+class Label(BaseModel, frozen=True):
+    number: int
+    colour: str = "red"
+
+
+@dataclass
+class Ticket:
+    tags: frozenset[int]
+
+
+class Desk(Machine):
+    def tag(self, tags: set[int]) -> int:
+        return len(tags)
+
+    def file(self, tickets: list[Ticket]) -> int:
+        return len(tickets[0].tags)
+
+    def label(self, tags: set[int], label: Label) -> int:
+        return len(tags) * len(label.model_fields_set)
+
+    def name(self, names: set[str], labels: frozenset[Label]) -> int:
+        return len(names)
+
+
+CHANGES = {
+    "set": lambda items: ["tag", [set(items)], {}],
+    "in a record": lambda items: ["file", [], {"tickets": [Ticket(frozenset(items))]}],
+    "beside a model": lambda items: ["label", [set(items)], {"label": Label(number=1)}],
+}
+
+
+def encodings(state, make):
+    codec = MsgpackCodec()
+    codec.be_quiet()
+    changes = map(make, itertools.permutations(COLLIDING))
+    return {codec.encode_change(as_submitted(state, codec, each)) for each in changes}
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("name", CHANGES)
+def test_equal_sets_give_the_same_call(name):
+    [data] = encodings(Desk(), CHANGES[name])
+    assert Desk().apply(MsgpackCodec().decode_change(data), Context(1, 0, 0.0, 0)) == 3
+
+
+def test_equal_sets_give_the_same_change_of_another_state():
+    assert len(encodings(object(), lambda items: {"add": set(items)})) == 1
+
+
+def test_custom_codec_of_another_state_gets_the_set():
+    assert as_submitted(object(), object(), {1, 2}) == {1, 2}
+
+
+def any_call(rng):
+    labels = frozenset([Label(number=1), Label(number=2, colour="blue"), Label(number=3)])
+    return ["name", [set(rng.sample(["vip", "bug", "billing", "login"], 3)), labels], {}]
+
+
+@pytest.mark.slow
+def test_workload_with_sets_passes_with_other_hash_seeds():
+    findings = check_state(Desk, any_call, changes=10, hash_seeds=(1, 2))
+    assert findings.ok, findings.describe()
+    assert not findings.not_checked
