@@ -1,5 +1,6 @@
 """``clusterconsensus simulate`` with failing seeds and with user-defined state machines."""
 
+import io
 import itertools
 import os
 import re
@@ -12,11 +13,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from clusterconsensus.cli import main
+from clusterconsensus.cli import failure_report, main
 from clusterconsensus.simulation import state_checks as kit
 from clusterconsensus.simulation.faults.plan import Plan
 from clusterconsensus.simulation.runner import seeds
-from clusterconsensus.simulation.runner.options import lost
+from clusterconsensus.simulation.runner.options import Options, lost
 from clusterconsensus.simulation.runner.seeds import Result, Violation
 from clusterconsensus.simulation.state_checks import Findings
 from clusterconsensus.verification import mutants
@@ -67,7 +68,29 @@ def test_a_failure_is_explained_and_can_be_replayed(
     assert [sorted(each) for each in found] == [["at", "kind", "rule", "text"]] * 2
     assert found[0]["kind"] == found[1]["kind"] == "safety"
     assert found[0]["rule"] == found[1]["rule"]
+    printed = " ".join(text.split())
+    assert found[0]["at"] != found[1]["at"]
+    assert f"at {found[1]['at']:.6f} s {' '.join(found[1]['text'].split())}" in printed
     assert again.read_text() == html, "what fails with fewer actions is drawn as it is"
+
+
+@pytest.mark.essential
+def test_text_names_the_operation_of_the_reported_run(tmp_path, monkeypatch) -> None:
+    options = Options()
+    plan = options.plan(1)
+    smaller = msgspec.structs.replace(plan, actions=plan.actions[:1])
+    first, reduced = (
+        msgspec.structs.replace(
+            lost(plan, "", ""), trace="t", violation=Violation("safety", "I-13", text, 1.0)
+        )
+        for text in ("operation 5 differs", "operation 7 differs")
+    )
+    monkeypatch.setattr(failure_report, "shrink", lambda *_: (smaller, reduced))
+    monkeypatch.setattr(failure_report, "record", lambda *arguments: arguments[-1])
+    monkeypatch.setattr(failure_report, "render", lambda result: result.violation.text)
+    out, page = io.StringIO(), tmp_path / "page.html"
+    failure_report.print_failure(first, options, out, report=page, may_shrink=True)
+    assert re.findall(r"operation \d+ differs", out.getvalue()) == [page.read_text()]
 
 
 @pytest.mark.parametrize(

@@ -156,6 +156,33 @@ def print_failure(
         NotRepeatedError: the failure was not reproducible.
         OSError: the page cannot be written.
     """
+    assert result.violation is not None
+    seed = result.seed
+    if result.violation.rule == DIED or not result.trace:
+        _print_violation(result, options, out)
+        print("  (the seed crashed its process, so it cannot be minimized or reported)", file=out)
+        return
+    plan = smaller = options.plan(seed)
+    if report is None:
+        _print_violation(result, options, out)
+        if may_shrink:
+            _print_smaller(plan, _shrink(plan, result, options, out)[0], options, out)
+        print("  add --report FILE.html for a timeline of the run", file=out)
+        return
+    # The smaller run has other calls and times, and the text must name those of the report.
+    try:
+        if may_shrink:
+            smaller, result = _shrink(plan, result, options, out)
+    finally:
+        _print_violation(result, options, out)
+    if may_shrink:
+        _print_smaller(plan, smaller, options, out)
+    if smaller != plan:
+        print_paragraph("The text above and the report describe the smaller run.", out, 12)
+    write_page(report, record(seed, options, smaller, result), out)
+
+
+def _print_violation(result: Result, options: Options, out: TextIO) -> None:
     violation = result.violation
     assert violation is not None
     print(f"seed {result.seed}: {head(violation)}", file=out)
@@ -166,16 +193,6 @@ def print_failure(
         print_paragraph(f"What to change: {STATE_ADVICE}", out, 2)
     print(file=out)
     print(f"  replay:   {options.command(result.seed)}", file=out, flush=True)
-    if violation.rule == DIED or not result.trace:
-        print("  (the seed crashed its process, so it cannot be minimized or reported)", file=out)
-        return
-    plan = options.plan(result.seed)
-    if may_shrink:
-        plan, result = _shrink(plan, result, options, out)
-    if report is None:
-        print("  add --report FILE.html for a timeline of the run", file=out)
-        return
-    write_page(report, record(result.seed, options, plan, result), out)
 
 
 def _shrink(plan: Plan, result: Result, options: Options, out: TextIO) -> tuple[Plan, Result]:
@@ -185,20 +202,20 @@ def _shrink(plan: Plan, result: Result, options: Options, out: TextIO) -> tuple[
     if sys.stdout.isatty():
         print(f"  (minimizing the fault plan, in at most {BUDGET_RUNS} runs)", file=out, flush=True)
     try:
-        smaller, found = shrink(
-            plan, violation, lambda candidate: run_seed(seed, options, plan=candidate)
-        )
+        return shrink(plan, violation, lambda candidate: run_seed(seed, options, plan=candidate))
     except ValueError as error:
         raise NotRepeatedError(str(error)) from error
+
+
+def _print_smaller(plan: Plan, smaller: Plan, options: Options, out: TextIO) -> None:
     if smaller == plan:
         print("  the fault plan is already minimal", file=out)
-        return plan, result
+        return
     kinds = ", ".join(dict.fromkeys(action.fault for action in smaller.actions))
-    print(f"  smaller:  {options.command(seed, smaller)}", file=out)
+    print(f"  smaller:  {options.command(plan.seed, smaller)}", file=out)
     print_paragraph(
         f"which takes {len(smaller.actions)} of {len(plan.actions)} actions"
         f"{f' ({kinds})' if kinds else ''} and {smaller.seconds:g} of {plan.seconds:g} s",
         out,
         12,
     )
-    return smaller, found
