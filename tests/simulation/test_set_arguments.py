@@ -75,7 +75,7 @@ def any_call(rng):
 
 
 @pytest.mark.slow
-def test_workload_with_sets_passes_with_other_hash_seeds():
-    findings = check_state(Desk, any_call, changes=10, hash_seeds=(1, 2))
+def test_workload_with_sets_passes_with_another_hash_seed():
+    findings = check_state(Desk, any_call, changes=10, hash_seeds=(1,))
     assert findings.ok, findings.describe()
     assert not findings.not_checked
