@@ -164,7 +164,7 @@ def test_exit_of_ps_does_not_start_the_next_portable_scan():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "status", "text"), [("missing", 127, "was not found"), (".", 126, "failed to run")]
+    ("name", "status", "text"), [("missing", 127, "was not found"), (".", 126, "not executable")]
 )
 def test_command_that_cannot_start_is_reported_and_frees_the_lock(tmp_path, name, status, text):
     with served(tmp_path) as (store, address):
@@ -172,3 +172,16 @@ def test_command_that_cannot_start_is_reported_and_frees_the_lock(tmp_path, name
         done = run_process(arguments, capture_output=True, text=True, timeout=PATIENCE)
         assert (done.returncode, text in done.stderr) == (status, True), done.stderr
         assert store.lock("job").acquire(timeout=0)
+
+
+@pytest.mark.slow
+def test_script_without_an_interpreter_gets_its_arguments_and_the_open_files(tmp_path):
+    script = tmp_path / "import"
+    script.write_text('echo "$1"; cat <&7; exit 5\n')
+    script.chmod(0o700)
+    (tmp_path / "rows").write_text("rows\n")
+    with served(tmp_path) as (_, address):
+        lock = [*PROGRAM, "lock", "--address", address, "job", "--", script, "two  words"]
+        shell = ["sh", "-c", 'exec "$@" 7<"$0"', tmp_path / "rows"]
+        done = run_process([*shell, *lock], capture_output=True, text=True, timeout=PATIENCE)
+    assert (done.returncode, done.stdout) == (5, "two  words\nrows\n"), done.stderr

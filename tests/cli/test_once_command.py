@@ -48,6 +48,20 @@ def test_a_running_job_blocks_the_next_period_and_stops_with_its_lease(tmp_path,
             assert first.wait(PATIENCE) == 76
 
 
+@pytest.mark.slow
+def test_period_stays_free_only_if_the_command_did_not_start(tmp_path, capsys):
+    program = tmp_path / "backup"
+    program.write_bytes(b"\x7fELF\0 for another CPU")
+    program.chmod(0o700)
+    with served(tmp_path) as (store, address):
+        arguments = ["once", "--address", address, "--every", "1700000000", "job", str(program)]
+        assert main(arguments) == 126
+        assert "Exec format error" in capsys.readouterr().err
+        assert parse_record(store.entry(".schedules/job")).outcome == "failed"
+        program.write_text("exit 127\n")
+        assert [main(arguments), main(arguments)] == [127, 0]
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [

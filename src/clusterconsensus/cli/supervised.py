@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import signal
 import socket
 import sys
@@ -11,6 +12,7 @@ from clusterconsensus.cli import supervisor
 from clusterconsensus.store.caller.acquisition import Acquisition
 from clusterconsensus.store.model.errors import LeaseLostError
 from clusterconsensus.util import process_tree
+from clusterconsensus.util.executables import StartError, check_command
 
 MAX_DEFAULT_GRACE_SECONDS = 5.0
 UPDATE_SECONDS = 0.1
@@ -33,6 +35,7 @@ async def run_supervised(
 
     Raises:
         LeaseLostError: the command was stopped because the lease was not renewed in time.
+        StartError: the command could not be started.
 
     **Cancellation** stops the command and waits until its descendants are gone.
     """
@@ -42,6 +45,7 @@ async def run_supervised(
     lease.renew_earlier((grace + margin) / lease.ttl)
     channel, other_end = socket.socketpair()
     channel.setblocking(False)
+    other_end.set_inheritable(True)
 
     def deadline() -> float:
         return supervisor.now() + lease.seconds_left - margin
@@ -56,7 +60,7 @@ async def run_supervised(
             *map(str, (other_end.fileno(), grace, deadline())),
             *program,
             env=environment,
-            pass_fds=[other_end.fileno()],
+            close_fds=False,  # the files that the shell has passed are meant for the command
         )
         return await process.wait()
 
@@ -75,8 +79,13 @@ async def run_supervised(
             if status < 0:  # the supervisor was killed
                 orphans.kill()
         with contextlib.suppress(BlockingIOError):
-            if channel.recv(16):
-                raise LeaseLostError(f"lease {lease.id:x} was not renewed in time")
+            match channel.recv(32).split():
+                case [b"lost"]:
+                    raise LeaseLostError(f"lease {lease.id:x} was not renewed in time")
+                case [b"unstarted", number]:
+                    check_command(program[0])  # its errors are more precise
+                    reason = os.strerror(int(number))
+                    raise StartError(f"failed to run {program[0]!r}: {reason}", status)
         return status if status >= 0 else 128 - status
 
 

@@ -2,7 +2,8 @@
 
 ``lock`` writes one instruction per line to a socket: ``until T`` (the lease is valid until T),
 ``terminate``, ``interrupted`` or ``lost``. The supervisor enforces the last deadline by itself, so
-the tree ends before the lease does even if ``lock`` is frozen or killed.
+the tree ends before the lease does even if ``lock`` is frozen or killed. It may reply once, with
+``lost``, or with ``unstarted N`` if the command failed to start with the error number N.
 
 The command stays in the process group of ``lock``, so terminal input, Ctrl-C and job control work
 as usual. The supervisor leaves the session, so signals to that group do not reach it. It finds the
@@ -12,6 +13,7 @@ This file runs as a script and imports no other package, to start quickly.
 """
 
 import contextlib
+import errno
 import math
 import os
 import selectors
@@ -23,6 +25,7 @@ import time
 if __name__ == "__main__":  # it runs without ``site``
     sys.path.append(os.path.dirname(os.path.dirname(os.path.dirname(__file__))))
 
+from clusterconsensus.util.executables import NOT_EXECUTABLE, shell_script
 from clusterconsensus.util.process_tree import (
     IS_LINUX,
     PR_SET_CHILD_SUBREAPER,
@@ -32,8 +35,6 @@ from clusterconsensus.util.process_tree import (
 )
 
 LOST = 76
-NOT_EXECUTABLE = 126
-NOT_FOUND = 127
 
 POLL_SECONDS = 0.25
 
@@ -43,10 +44,20 @@ def now() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-def report(text: str) -> None:
-    """Write a message to standard error, which may be closed."""
-    with contextlib.suppress(OSError):
-        os.write(2, f"clusterconsensus: {text}\n".encode(errors="backslashreplace"))
+def _start(program: list[str]) -> subprocess.Popen[bytes]:
+    """Start a command with all inherited files. A script without ``#!`` is run by the shell."""
+
+    def spawn(words: list[str]) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(
+            words, close_fds=False, preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        )
+
+    try:
+        return spawn(program)
+    except OSError as error:
+        if error.errno == errno.ENOEXEC and (script := shell_script(program[0])):
+            return spawn(["/bin/sh", "--", script, *program[1:]])
+        raise
 
 
 class Supervisor:
@@ -60,6 +71,7 @@ class Supervisor:
 
     def __init__(self, channel: int, grace: float, deadline: float) -> None:
         self._channel = channel
+        os.set_inheritable(channel, False)
         self._grace = grace
         self._deadline = deadline
         self._session = os.getsid(0)
@@ -82,14 +94,9 @@ class Supervisor:
             return 128 + (signal.SIGTERM if self._is_terminated else signal.SIGINT)
         prctl(PR_SET_CHILD_SUBREAPER, 1)
         try:
-            command = subprocess.Popen(
-                program, preexec_fn=lambda: prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-            )
-        except FileNotFoundError:
-            report(f"command {program[0]!r} was not found")
-            return NOT_FOUND
+            command = _start(program)
         except OSError as error:
-            report(f"failed to run {program[0]!r}: {error.strerror}")
+            self._reply(f"unstarted {error.errno}")
             return NOT_EXECUTABLE
         os.setsid()
         self._supervise(command)
@@ -186,9 +193,12 @@ class Supervisor:
         if not self._is_lost:
             self._is_lost = True
             self._stop()
-            # ``lock`` prints the message, because a write to standard error can block.
-            with contextlib.suppress(OSError):
-                os.write(self._channel, b"lost")
+            self._reply("lost")
+
+    def _reply(self, text: str) -> None:
+        """Let ``lock`` print the message, because a write to standard error can block."""
+        with contextlib.suppress(OSError):
+            os.write(self._channel, text.encode())
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ from clusterconsensus.cli.supervised import run_supervised
 from clusterconsensus.cli.supervisor import LOST
 from clusterconsensus.store.client import StoreClient
 from clusterconsensus.store.model.errors import LeaseLostError
+from clusterconsensus.util.executables import StartError
 from clusterconsensus.util.printable import printable
 
 INVALID_OPTIONS = 2
@@ -56,6 +57,9 @@ async def _hold(store: StoreClient, options: argparse.Namespace) -> int:
             environment = {**os.environ, "CLUSTERCONSENSUS_TOKEN": str(lock.token)}
             lease = lock.lease.internals
             return await run_supervised(options.program, environment, lease, options.grace)
+    except StartError as error:
+        report(str(error))
+        return error.status
     except LeaseLostError:
         report(f"lock {name!r} was lost; the command was stopped")
         return LOST

@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import os
-import shutil
 import signal
 import sys
 import time
@@ -11,7 +10,7 @@ import time
 from clusterconsensus.cli.commands.lock import TIMED_OUT, check_grace, report
 from clusterconsensus.cli.connection import run_with_store
 from clusterconsensus.cli.supervised import run_supervised
-from clusterconsensus.cli.supervisor import LOST, NOT_EXECUTABLE, NOT_FOUND
+from clusterconsensus.cli.supervisor import LOST
 from clusterconsensus.command_line.exit_status import INVALID_OPTIONS
 from clusterconsensus.store.caller.waiting import Deadline
 from clusterconsensus.store.client import StoreClient
@@ -21,6 +20,7 @@ from clusterconsensus.store.recipes.cron_syntax import split_zone
 from clusterconsensus.store.recipes.lease_guard import LeaseGuard
 from clusterconsensus.store.recipes.tick_claimer import EARLY_SECONDS
 from clusterconsensus.store.recipes.timetable import timetable
+from clusterconsensus.util.executables import StartError, check_command
 
 MAX_START_DELAY_SECONDS = 300.0
 """A call up to this long after a tick may have been started for that tick."""
@@ -35,13 +35,12 @@ def run(options: argparse.Namespace) -> int:
         return INVALID_OPTIONS
     if not check_grace(options):
         return INVALID_OPTIONS
-    command = options.program[0]
-    if not shutil.which(command):  # leave the period to a host that can run the command
-        if shutil.which(command, os.F_OK) or (os.sep in command and os.path.exists(command)):
-            report(f"command {command!r} is not executable")
-            return NOT_EXECUTABLE
-        report(f"command {command!r} was not found")
-        return NOT_FOUND
+    try:
+        # The other hosts exit as soon as they see a claim, so returning it later is a last resort.
+        check_command(options.program[0])
+    except StartError as error:
+        report(str(error))
+        return error.status
     return run_with_store(options, StoreClient, lambda store: _claim_and_run(store, options))
 
 
@@ -104,6 +103,10 @@ async def _claim_and_run(store: StoreClient, options: argparse.Namespace) -> int
     try:
         with LeaseGuard(lease, claimer.label):
             status = await run_supervised(options.program, environment, lease, options.grace)
+    except StartError as error:
+        report(str(error))
+        await claimer.finish(tick, "failed", returns_tick=True)
+        return error.status
     except LeaseLostError:
         report(f"the lease of {claimer.label} was lost; the command was stopped")
         return LOST

@@ -3,6 +3,7 @@
 import argparse
 import shutil
 from collections.abc import Sequence
+from contextlib import suppress
 
 from clusterconsensus.cli.parsers.common import (
     Commands,
@@ -11,9 +12,12 @@ from clusterconsensus.cli.parsers.common import (
 from clusterconsensus.cli.parsers.connection import add_connection
 from clusterconsensus.cli.parsers.one_line import OneLineParser
 from clusterconsensus.command_line import values
+from clusterconsensus.util.units import parse_duration
 
 MIN_BARE_PERIOD_SECONDS = 60
 """A smaller period needs its unit. In ``--every 1 day``, the unit would be taken for the name."""
+
+DURATION_OPTIONS = ("--every", "--ttl", "--grace", "--wait", "--timeout")
 
 
 def add_to(commands: Commands) -> None:
@@ -58,7 +62,9 @@ def _add_once(commands: Commands) -> None:
         metavar="DURATION",
         help="length of a period, such as 30s or 1d, counted from the Unix epoch",
     )
-    rule.add_argument("--cron", metavar="EXPRESSION", help="times at which a period starts")
+    rule.add_argument(
+        "--cron", type=_cron_rule, metavar="EXPRESSION", help="times at which a period starts"
+    )
     once.add_argument("--timezone", metavar="ZONE", help="time zone of --cron (default: UTC)")
     once.add_argument(
         "--skipped-status",
@@ -113,6 +119,7 @@ class _Program(argparse.Action):
         assert isinstance(parser, OneLineParser)
         assert isinstance(program, list)
         own = parser.words = parser.words[: -len(program)]
+        _refuse_split_duration([*own, program[0]])
         if "--" not in own and any(word.startswith("-") and word != "-" for word in program):
             raise argparse.ArgumentError(
                 None,
@@ -122,6 +129,30 @@ class _Program(argparse.Action):
         if own[-2:-1] == ["--"] and shutil.which(own[-1]):  # ``lock -- echo rm x`` would run rm
             raise argparse.ArgumentError(None, "needs a name before '--'")
         namespace.program = program
+
+
+def _refuse_split_duration(words: list[str]) -> None:
+    """Refuse a word that continues a duration, but would be taken for the name or the command."""
+    words = [
+        part for word in words for part in (word.split("=", 1) if word[:2] == "--" else [word])
+    ]
+    for option, value, following in zip(words, words[1:], words[2:], strict=False):
+        if option in DURATION_OPTIONS:
+            with suppress(ValueError):
+                parse_duration(f"{value} {following}")
+                raise argparse.ArgumentError(
+                    None,
+                    f"{option} must be one word, got {value!r} and {following!r}: write "
+                    f"{option} {value}{following}; if that is the name, put it before {option}",
+                )
+
+
+def _cron_rule(text: str) -> str:
+    if len(text.split()) == 1 and (text == "@every" or not text.startswith("@")):
+        raise argparse.ArgumentTypeError(
+            f"must have all its fields in quotes, such as '0 3 * * *', got only {text!r:.80}"
+        )
+    return text
 
 
 def _period(text: str) -> float:

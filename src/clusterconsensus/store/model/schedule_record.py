@@ -27,7 +27,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True):
     next: Time = 0.0
     """The first tick that is neither claimed nor skipped; 0 if unknown."""
     tick: Time = 0.0
-    """The latest tick that was claimed. It only grows, so no tick is claimed twice."""
+    """The latest tick that was claimed. It only grows, unless that tick's job failed to start."""
     token: int = 0
     owner: str = ""
     started: Time = 0.0
