@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import json
 import os
 import shutil
 import sys
@@ -15,6 +16,7 @@ import aiohttp
 import pytest
 
 from tests.harness.async_processes import async_process
+from tests.harness.commands import run_process
 from tests.support.patience import PATIENCE
 
 CHROMIUM = next(
@@ -30,6 +32,8 @@ FLAGS = (
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
     "--remote-debugging-port=0",
 )
 
@@ -105,18 +109,31 @@ class Page:
         return base64.b64decode(found["data"])
 
 
+def install_certificates(profile: Path, authority: Path, bundle: Path, password: str) -> None:
+    """Make a profile trust a CA, and send the certificate of a PKCS#12 file without a dialog."""
+    database = profile / ".pki" / "nssdb"
+    database.mkdir(parents=True)
+    script = Path(__file__).with_name("nss_import.py")
+    run_process([sys.executable, script, database, authority, bundle, password], check=True)
+    rule = {"auto_select_certificate": {"*,*": {"setting": {"filters": [{}]}}}}
+    (profile / "Default").mkdir()
+    preferences = {"profile": {"content_settings": {"exceptions": rule}}}
+    (profile / "Default" / "Preferences").write_text(json.dumps(preferences))
+
+
 @asynccontextmanager
 async def browser(profile: Path) -> AsyncIterator[Page]:
     """Run a browser with one empty tab for the duration of the block.
 
     Arguments:
-        profile: An empty directory for its files.
+        profile: A directory for its files, which is also its home.
     """
     is_root = hasattr(os, "geteuid") and os.geteuid() == 0
     sandbox = ["--no-sandbox"] if is_root else []
     command = [CHROMIUM, *FLAGS, *sandbox, f"--user-data-dir={profile}", "about:blank"]
     streams = {"stdout": asyncio.subprocess.DEVNULL, "stderr": asyncio.subprocess.PIPE}
-    async with async_process(command, is_group=True, **streams) as process:
+    environment = os.environ | {"HOME": str(profile)}
+    async with async_process(command, is_group=True, env=environment, **streams) as process:
         async for line in process.stderr:
             if line.startswith(b"DevTools listening on "):
                 break

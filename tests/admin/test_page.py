@@ -186,6 +186,36 @@ def test_disconnected_page_does_not_show_stale_healthy_verdict(tmp_path: Path) -
         asyncio.run(asyncio.wait_for(main(served), 140))
 
 
+VERDICT_AFTER = """{
+  const now = Date.now;
+  Date.now = () => now() + %d;
+  document.forms.spans.dispatchEvent(new Event("change"));
+  Date.now = now;
+  document.getElementById("verdict").textContent;
+}"""
+"""Returns the verdict after this many milliseconds without an event."""
+
+
+@pytest.mark.slow
+@needs_browser
+def test_page_of_a_frozen_member_warns_after_four_seconds_and_recovers(tmp_path: Path) -> None:
+    async def main(served: Served) -> None:
+        async with browser(tmp_path / "browser") as page:
+            await page.open(f"http://{served.clients['a']}/")
+            await until_shown(page, "#verdict", "All is well")
+            assert "No connection" in await page.evaluate(VERDICT_AFTER % 4000)
+            await until_shown(page, "#verdict", "All is well")
+            served.processes["a"].send_signal(signal.SIGSTOP)
+            try:
+                await until_shown(page, "header", "No connection", "last updated", without="live")
+            finally:
+                served.processes["a"].send_signal(signal.SIGCONT)
+            await until_shown(page, "header", "All is well", "live")
+
+    with Served(tmp_path, "a") as served:
+        asyncio.run(asyncio.wait_for(main(served), 140))
+
+
 @pytest.mark.slow
 @needs_browser
 def test_members_without_a_listener_are_shown_as_the_others_see_them(tmp_path, monkeypatch):

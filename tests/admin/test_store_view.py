@@ -10,6 +10,7 @@ from urllib.parse import quote
 import pytest
 
 from clusterconsensus.admin import Admin
+from clusterconsensus.calls.listings import MAX_ROWS, display
 from clusterconsensus.cli import main as cli
 from clusterconsensus.store import LeaseLostError, Store
 from tests.admin.browser import CUT_OFF, browser, needs_browser, until_shown
@@ -214,6 +215,17 @@ def test_status_warns_of_dead_letters_without_failing(tmp_path, capsys):
     assert "all is well" not in out
 
 
+def test_status_names_the_queue_with_the_most_dead_letters_first(tmp_path, capsys):
+    async def main():
+        async with serving(tmp_path) as (store, address, _):
+            for name in "abzz":
+                await bury(store, name, "x")
+            await asyncio.to_thread(cli, ["status", "--address", address])
+
+    run(main())
+    assert "dead letters in queues 'z', 'a', 'b' and 1 more" in capsys.readouterr().out
+
+
 def test_probe_address_reveals_no_names(tmp_path):
     async def main():
         async with serving(tmp_path) as (store, address, probes), store.lock("job"):
@@ -414,6 +426,57 @@ def test_names_are_found_as_they_are_shown_and_cut_between_characters(tmp_path, 
             assert [row["name"] for row in json.loads(text)["rows"]] == shown
 
     run(main())
+
+
+LONG_NAMES = ("w" * 300, "w" * 400, "é" * 200, "\x01" * 150, "a\tb" * 200, "a... (5 bytes)")
+
+
+@pytest.mark.essential
+def test_long_name_is_found_both_as_it_is_shown_and_as_it_is(tmp_path):
+    async def names(address, prefix):
+        _, text = await get(address, f"store/queues?prefix={quote(prefix)}")
+        return [row["name"] for row in json.loads(text)["rows"]]
+
+    async def main():
+        async with serving(tmp_path) as (store, address, _):
+            await asyncio.gather(*(store.queue(name).put("x") for name in LONG_NAMES))
+            for name in LONG_NAMES:
+                shown = display(name.encode())
+                assert await names(address, shown) == [shown]
+                assert shown in await names(address, name)
+
+    run(main())
+
+
+COPY_NAME = """{
+  getSelection().selectAllChildren(document.querySelectorAll("#queues tbody th")[%d]);
+  getSelection().toString();
+}"""
+
+
+@pytest.mark.slow
+@needs_browser
+def test_page_lists_the_largest_queues_first_and_finds_their_pasted_names(tmp_path):
+    sizes = {"z  z": 5, "é" * 200: 4, "x\t" * 150: 3, "w" * 300: 2}
+
+    async def main():
+        async with serving(tmp_path) as (store, address, _), browser(tmp_path / "b") as page:
+            await asyncio.gather(*(store.queue(f"a{n:04}").put("x") for n in range(MAX_ROWS)))
+            for name, size in sizes.items():
+                await store.queue(name).put_many(["x"] * size)
+            await page.open(f"http://{address}/")
+            await until_shown(page, "#queues", "a0005", without="a0006")
+            copied = [await page.evaluate(COPY_NAME % row) for row in range(len(sizes))]
+            assert copied == [display(name.encode()) for name in sizes]
+            await page.evaluate("document.querySelector('#queues .next').click()")
+            await until_shown(page, "#queues", "a0006", "a0015", "Page 2", without="a0005")
+            for name in copied:
+                await page.evaluate("{const x = document.all.prefix; x.focus(); x.select()}")
+                await page.ask("Input.insertText", text=name)
+                await until_shown(page, "#queues", name, without="Page")
+            assert not page.complaints
+
+    asyncio.run(asyncio.wait_for(main(), 140))
 
 
 def test_command_explains_how_to_type_an_escaped_name(tmp_path, capsys):

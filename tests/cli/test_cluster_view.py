@@ -1,15 +1,18 @@
 """``ClusterView`` builds the state of a cluster from the admin event stream."""
 
+import asyncio
 from typing import Any
 
 import pytest
 
 from clusterconsensus.cli import cluster_view
 from clusterconsensus.cli.cluster_view import ClusterView
+from clusterconsensus.cli.commands import top
 from clusterconsensus.cli.tables import headline
 from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.monitoring.findings import Rank
 from clusterconsensus.util.printable import printable
+from tests.support.patience import PATIENCE
 
 
 def state(member: str, master: str, *members: str) -> dict[str, Any]:
@@ -38,6 +41,51 @@ def test_view_is_complete_when_every_member_reported_or_is_unreachable() -> None
     found.append(seen.is_complete)
     assert found == [False, False, True]
     assert seen.summary == "a has led for 1 min 15 s, with ballot 3:a"
+
+
+@pytest.mark.essential
+def test_warning_of_several_members_is_listed_once_with_their_names():
+    seen = ClusterView()
+    for name, method in ("cx", "ax", "by"):
+        texts = [f"{name}: the method {method} is slow", "dead letters"]
+        found = [{"level": "warning", "text": text, "rank": Rank.OTHER} for text in texts]
+        seen.take("state", state(name, "a", *"abc") | {"findings": found})
+    assert [each["text"] for each in seen.findings] == [
+        "a, c: the method x is slow",
+        "dead letters",
+        "b: the method y is slow",
+    ]
+
+
+def test_reconnection_repeats_no_notice():
+    seen = ClusterView()
+    for name in "aba":
+        history = {"fields": [], "rows": [], "notices": [{"member": name}]}
+        seen.take("history", {"cluster": "shop", "member": name, **history})
+    assert [each["member"] for each in seen.notices] == ["b", "a"]
+
+
+@pytest.mark.essential
+def test_top_discards_the_status_of_a_frozen_member(monkeypatch):
+    class Frozen:
+        async def watch(self):
+            yield "state", state("a", "a", "a")
+            await asyncio.Event().wait()
+
+    async def main():
+        shown = asyncio.Queue()
+        monkeypatch.setattr(top, "print_json", lambda **fields: shown.put_nowait(fields))
+        printing = asyncio.create_task(top._print_updates(Frozen()))
+        try:
+            return [await shown.get(), await shown.get()]
+        finally:
+            printing.cancel()
+
+    monkeypatch.setattr(top, "STALE_SECONDS", 0)
+    before, after = asyncio.run(asyncio.wait_for(main(), PATIENCE))
+    assert (before["error"], before["findings"]) == ("", [])
+    assert "stopped responding" in after["error"]
+    assert after["members"] == {"a": {"silent": "no response"}}
 
 
 def test_replaced_master_loses_its_status_at_once():

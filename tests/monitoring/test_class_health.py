@@ -13,7 +13,7 @@ from clusterconsensus import ConsensusError, Machine, Role, timer
 from clusterconsensus.cli.main import main as command_line
 from clusterconsensus.monitoring.health import findings
 from clusterconsensus.monitoring.prometheus import ParticipantCollector
-from clusterconsensus.runtime.monitors import determinism_monitor
+from clusterconsensus.runtime.monitors import determinism_monitor, loop_monitor
 from clusterconsensus.runtime.status import MethodStatistics, OutboxStatistics
 from tests.machine.alarms import Alarm, simulated, statistics, submit, trust_calls
 from tests.machine.deploys import LOG_ONLY
@@ -248,3 +248,22 @@ def test_each_nondeterministic_method_is_a_finding(tmp_path, monkeypatch):
         assert text.startswith(f"a: the method {name} is not deterministic: it calls uuid.uuid4")
         assert "test_class_health.py:" in text
         assert "Use self.context.uuid()" in text
+
+
+@pytest.mark.essential
+def test_method_that_blocks_its_member_is_a_finding_for_a_while(tmp_path, monkeypatch):
+    monkeypatch.setattr(loop_monitor, "MIN_DELAY_SECONDS", 0)
+    monkeypatch.setattr(loop_monitor, "MIN_DELAY_ELECTION_TIMEOUTS", 0)
+
+    async def main():
+        async with helpers.cluster(tmp_path, "a", state=Shop()) as members:
+            member = members["a"]
+            await sell(member, "apple")
+            [finding] = findings(member.status())
+            assert finding.text.startswith("a: the method sell is slow, because a call blocked")
+            await member.submit_all([["sell", ["apple"], {}], ["size", [], {}]])
+            assert ["a batch" in each.text for each in findings(member.status())] == [True, True]
+            monkeypatch.setattr(loop_monitor, "REMEMBERED_SECONDS", 0)
+            assert findings(member.status()) == []
+
+    helpers.run(main())

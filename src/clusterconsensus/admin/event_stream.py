@@ -17,15 +17,17 @@ import msgspec
 from starlette.responses import StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from clusterconsensus.admin.history import History, Row
+from clusterconsensus.admin.history import SAMPLE_SECONDS, History, Row
 from clusterconsensus.errors import ParticipantClosedError
 from clusterconsensus.monitoring.findings import Finding
 from clusterconsensus.monitoring.health import findings
 from clusterconsensus.runtime.clients.client_handler import plain
-from clusterconsensus.transport.paths import KEEP_ALIVE_SECONDS
 
 Put = Callable[[bytes], Awaitable[None]]
 """Sends one encoded event to the client."""
+
+IDLE_SECONDS = 2 * SAMPLE_SECONDS
+"""A member that is starting or has stopped reports this often, so that it does not seem frozen."""
 
 
 class EventStreamResponse(StreamingResponse):
@@ -110,7 +112,7 @@ async def _send_local_events(history: History, put: Put) -> None:
                 found = findings(status) + of_jobs
                 await put(encode("state", source, status=plain(status), findings=found, row=row))
             try:
-                async with asyncio.timeout(KEEP_ALIVE_SECONDS):
+                async with asyncio.timeout(IDLE_SECONDS):
                     latest = await updates.get()
             except TimeoutError:
                 latest = None

@@ -4,6 +4,7 @@ Names and values are for display: they are escaped and shortened. Times are Unix
 """
 
 import codecs
+import re
 from typing import Any, Protocol
 
 import msgspec
@@ -17,6 +18,9 @@ MAX_ROWS = 1000
 SHOWN_PROCESSES = 10
 """A row describes this many holders, and as many waiters."""
 
+_CUT_MARK = re.compile(rb"\.\.\. \([0-9]+ bytes\)\Z")
+_ESCAPE = re.compile(rb"\\(?:[tnr]|x[0-9a-f]{2}|u[0-9a-f]{4}|U[0-9a-f]{8})")
+
 
 def display(data: bytes) -> str:
     """Return the start of a name or value as one line, with unprintable characters escaped."""
@@ -25,6 +29,14 @@ def display(data: bytes) -> str:
     text = decoder.decode(data[:MAX_TEXT_BYTES], final=is_complete)
     text = printable(text, 4 * MAX_TEXT_BYTES)
     return text if is_complete else f"{text}... ({len(data)} bytes)"
+
+
+def literal_start(prefix: bytes) -> bytes:
+    """Return the bytes that a name surely begins with, if ``prefix`` may come from ``display``."""
+    shown = _CUT_MARK.sub(b"", prefix)
+    if len(_ESCAPE.sub(b"?", shown)) > MAX_TEXT_BYTES:  # no name is displayed at this length
+        return prefix
+    return shown.partition(b"\\")[0]  # a backslash may begin an escape
 
 
 class Process(msgspec.Struct, frozen=True):

@@ -1,7 +1,7 @@
 """The state of a running cluster, assembled from its admin event stream."""
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from contextlib import aclosing
 from time import monotonic
 from typing import Any
@@ -82,7 +82,9 @@ class ClusterView:
             member.fields = data["fields"]
             for row in data["rows"]:
                 self._add(member, row)
-            self.notices.extend(data["notices"])
+            # A history is sent again after each reconnection.
+            others = [each for each in self.notices if each["member"] != member.id]
+            self.notices = deque([*others, *data["notices"]], maxlen=KEPT_NOTICES)
         elif event == "state":
             member.status, member.findings, member.silent = data["status"], data["findings"], ""
             if data["row"] is not None:
@@ -163,8 +165,19 @@ class ClusterView:
 
     @property
     def findings(self) -> list[dict[str, Any]]:
-        """The problems that members report, each once, causes first."""
-        found = {each["text"]: each for member in self.members.values() for each in member.findings}
+        """The problems that members report, each once, causes first.
+
+        A warning that several members have about themselves names them all.
+        """
+        found: dict[str, dict[str, Any]] = {}
+        names: defaultdict[str, set[str]] = defaultdict(set)
+        for member in self.members.values():
+            for each in member.findings:
+                text = each["text"]
+                if each["rank"] == Rank.OTHER and text.startswith(f"{member.id}: "):
+                    text = text.removeprefix(member.id)
+                    names[text].add(member.id)
+                found[text] = each | {"text": ", ".join(sorted(names[text])) + text}
         return sorted(found.values(), key=lambda finding: finding["rank"])
 
     @property

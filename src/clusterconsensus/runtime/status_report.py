@@ -11,7 +11,6 @@ from clusterconsensus.errors import OutOfFilesError
 from clusterconsensus.machine.indexes.catalog import index_problems
 from clusterconsensus.machine.methods.method import QUERY_MARK
 from clusterconsensus.machine.methods.timers import timers_of
-from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.histograms import Distribution
 from clusterconsensus.runtime.monitors.quorum_monitor import TOLERANT_VOTERS
@@ -120,21 +119,18 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         expiring_clients=expiring_clients,
         state_class="" if applier.ownership is None else type(applier.state).__name__,
         index_problems={} if applier.ownership is None else index_problems(applier.state),
-        methods=_methods(
-            applier, driver.apply_loop.nondeterminism, parts.environment.wall_seconds()
-        ),
+        methods=_methods(driver),
     )
 
 
-def _methods(
-    applier: Applier, nondeterminism: dict[str, str], wall_seconds: float
-) -> dict[str, MethodStatistics]:
+def _methods(driver: Driver) -> dict[str, MethodStatistics]:
     """Return the counts of a ``Machine``'s methods.
 
     A method without calls is listed too, or an alert on an increase would miss its first exception.
     A query or a timer's condition is listed only once it has been called, because reads and the
     master's checks are not counted.
     """
+    applier = driver.parts.applier
     if not applier.last_calls:
         return {}
     kind = type(applier.state)
@@ -144,13 +140,21 @@ def _methods(
             calls=applier.method_calls[name],
             refusals=applier.method_refusals[name],
             exceptions=applier.method_exceptions[name],
-            slowness=applier.guard.runner.slowness(name, wall_seconds) if applier.guard else "",
-            nondeterminism=nondeterminism.get(name, ""),
+            slowness=_slowness(driver, name),
+            nondeterminism=driver.apply_loop.nondeterminism.get(name, ""),
         )
         for name in applier.last_calls
         if name in applier.method_calls
         or not (name in conditions or hasattr(getattr(kind, name), QUERY_MARK))
     }
+
+
+def _slowness(driver: Driver, method: str) -> str:
+    """Return why a method was slow. The cost of undoing is more specific than a measured time."""
+    guard = driver.parts.applier.guard
+    now = driver.parts.environment.wall_seconds()
+    of_undoing = guard.runner.slowness(method, now) if guard else ""
+    return of_undoing or driver.loop_monitor.slowness(method)
 
 
 def _seconds_since_master_contact(driver: Driver, now: float) -> float | None:

@@ -8,7 +8,8 @@ import { SILENT_SECONDS, drawLinks } from "./links.js";
 import { drawStore } from "./store.js";
 
 const KEPT_NOTICES = 200;
-const STALE_SECONDS = 12;
+/** The serving member sends an event at least every two seconds; as in cli/commands/top.py. */
+const STALE_SECONDS = 3.5;
 /** A running member sends its status every second; as in cli/cluster_view.py. */
 const OUTDATED_SECONDS = 2.5;
 const RETRY_SECONDS = 2;
@@ -133,10 +134,23 @@ function masterOf(all) {
 
 const VERDICTS = { error: "Action required", warning: "Needs attention", good: "All is well" };
 
+/** Return the findings, each once. A warning that several members have about themselves names them all. */
+function mergedFindings(all) {
+  const merged = new Map();
+  for (const { id, findings } of all) {
+    for (const finding of findings) {
+      const isOwn = finding.rank === OTHER_RANK && finding.text.startsWith(`${id}: `);
+      const text = isOwn ? finding.text.slice(id.length) : finding.text;
+      const ids = [...(merged.get(text)?.ids ?? []), ...(isOwn ? [id] : [])];
+      merged.set(text, { ...finding, ids, text: [...new Set(ids)].join(", ") + text });
+    }
+  }
+  return [...merged.values()];
+}
+
 /** Return the problems of all members, each once, causes first; as `ClusterView` does. */
 function problemsOf(all) {
-  const reported = all.flatMap(({ findings }) => findings);
-  const problems = [...new Map(reported.map((finding) => [finding.text, finding])).values()];
+  const problems = mergedFindings(all);
   const lost = problems.map(({ text }) => text.split(" has not answered the master")[0]);
   const step = "Check that it runs, and that its admin address is right (--others)";
   const unexplained = all
@@ -343,6 +357,6 @@ byId("clusters").addEventListener("change", (event) => change(event.target.value
 byId("spans").addEventListener("change", draw);
 addEventListener("resize", drawSoon);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", drawSoon);
-setInterval(drawConnection, 1000);
+setInterval(drawConnection, 250);
 listen();
 choose();

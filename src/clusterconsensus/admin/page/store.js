@@ -6,6 +6,10 @@ import { byId, make, patch, setText } from "./dom.js";
 const ROWS = 10;
 /** The card of dead letters offers about this many queues. The filter reaches the others. */
 const OFFERED_QUEUES = 1000;
+/** The card of queues sorts about this many. The filter reaches the others. */
+const SORTED_QUEUES = 10000;
+/** MAX_ROWS of calls/listings.py. */
+const MAX_ROWS = 1000;
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 15000;
 /** A listing that is slow twice in a row pauses this many times as long, to limit the load. */
@@ -192,6 +196,17 @@ class Listing {
     return page;
   }
 
+  /** Return the pages of a listing as one, until it has about `count` rows. */
+  async requestMany(name, prefix, count, signal) {
+    const rows = [];
+    let page = { next: "" };
+    do {
+      page = await this.request(name, { prefix, cursor: page.next, limit: MAX_ROWS }, signal);
+      rows.push(...page.rows);
+    } while (page.next && rows.length < count);
+    return { ...page, rows };
+  }
+
   /** Return the page that this card shows. */
   load(prefix, signal) {
     return this.request(this.name, { prefix, limit: ROWS, cursor: this.cursors.at(-1) ?? "" }, signal);
@@ -215,11 +230,11 @@ class Listing {
     this.timer = setTimeout(() => this.refresh(), Math.max(REFRESH_MS, pause));
   }
 
-  draw({ rows, next, time }, prefix) {
+  draw({ rows, next, time, note = "" }, prefix) {
     this.next = next;
     const isPaged = Boolean(next || this.cursors.length);
     const empty = isPaged ? "This page is empty." : prefix ? "No name matches." : this.empty;
-    setText(this.part(".message"), rows.length ? "" : empty);
+    setText(this.part(".message"), rows.length ? note : empty);
     patch(this.part("tbody"), rows.map((row) => this.drawRow(row, time)));
     this.part("table").hidden = !rows.length;
     this.part("footer").hidden = !isPaged && !(rows.length && this.hint);
@@ -242,6 +257,24 @@ class Listing {
   }
 }
 
+const entries = ({ ready, taken, delayed, dead }) => ready + taken + delayed + dead;
+
+/** The card of queues, with the largest backlog first. Its cursors are offsets in that order. */
+class Queues extends Listing {
+  constructor(cluster) {
+    super("queues", cluster, true);
+  }
+
+  async load(prefix, signal) {
+    const start = this.cursors.at(-1) ?? 0;
+    const end = start + ROWS;
+    const { rows, next, time } = await this.requestMany(this.name, prefix, SORTED_QUEUES, signal);
+    rows.sort((a, b) => b.ready - a.ready || entries(b) - entries(a));
+    const note = next && `These are the first ${number(rows.length)} queues by name. Use the filter for the others.`;
+    return { rows: rows.slice(start, end), next: end < rows.length ? end : "", time, note };
+  }
+}
+
 /** The card of one queue's dead letters. It is hidden while no queue has any. */
 class DeadLetters extends Listing {
   constructor(cluster) {
@@ -257,13 +290,7 @@ class DeadLetters extends Listing {
   }
 
   async load(prefix, signal) {
-    const queues = [];
-    let cursor = "";
-    do {
-      const page = await this.request("failed-queues", { prefix, cursor, limit: OFFERED_QUEUES }, signal);
-      queues.push(...page.rows);
-      cursor = page.next;
-    } while (cursor && queues.length < OFFERED_QUEUES);
+    const { rows: queues } = await this.requestMany("failed-queues", prefix, OFFERED_QUEUES, signal);
     const kept = queues.find(({ id }) => id === this.part("select").value);
     const chosen = kept ?? queues[0];
     if (!chosen) return { rows: [], next: "", queues };
@@ -285,6 +312,7 @@ class DeadLetters extends Listing {
 let listings = [];
 
 function makeListing(name, cluster, usage) {
+  if (name === "queues") return new Queues(cluster);
   if (name === "dead-letters") return new DeadLetters(cluster);
   return new Listing(name, cluster, name !== "leases" || usage.leases <= MANY_LEASES);
 }

@@ -25,6 +25,8 @@ from clusterconsensus.client.admin import AdminClient
 from clusterconsensus.errors import NotAppliedError
 
 RETRY_SECONDS = 1.0
+STALE_SECONDS = 3.5
+"""A member sends an event at least every two seconds, so it seems frozen after this long."""
 
 
 def run(options: argparse.Namespace) -> int:
@@ -55,14 +57,18 @@ async def _print_updates(admin: AdminClient) -> int:
 async def _follow(admin: AdminClient, show: Callable[[ClusterView, str], None]) -> NoReturn:
     """Call ``show`` with the view and any connection error; reconnect when the stream ends."""
     view = ClusterView()
+    clock = asyncio.get_running_loop().time
     while True:
         reason = "the connection was closed; trying again"
         try:
-            async with aclosing(admin.watch()) as events:
+            async with asyncio.timeout(None) as limit, aclosing(admin.watch()) as events:
                 async for event, data in events:
                     view.take(event, data)
                     if event != "history":  # the member's status follows at once
                         show(view, "")
+                    limit.reschedule(clock() + STALE_SECONDS)
+        except TimeoutError:
+            reason = "the member stopped responding; trying again"
         except NotAppliedError as error:
             if not view.members:
                 raise

@@ -16,6 +16,8 @@ MIN_DELAY_ELECTION_TIMEOUTS = 0.5
 """Delays shorter than this fraction of the election timeout are not logged."""
 AGAIN_SECONDS = 60.0
 """Minimum interval between warnings, unless the delay has doubled."""
+REMEMBERED_SECONDS = 600.0
+"""How long the status names a method after a slow call, so that a migration is soon forgotten."""
 
 
 class LoopMonitor:
@@ -44,6 +46,8 @@ class LoopMonitor:
         """For each warning, when it was last logged and the delay that it reported."""
         self._slow_apply_ended_at = -math.inf
         """The time at which the latest slow ``apply`` call ended."""
+        self._slow_methods: dict[str, tuple[float, bool]] = {}
+        """By method, when its latest slow call ended, and whether its batch had other methods."""
 
     def on_slice(self, seconds: float, sequence: int, method: str = "") -> None:
         """Warn if applying the entries up to ``sequence`` took long, which means a slow change.
@@ -52,6 +56,9 @@ class LoopMonitor:
         """
         if seconds >= self._threshold_seconds:
             self._slow_apply_ended_at = self._clock()
+            names = method.split(" or ")
+            for name in filter(None, names):
+                self._slow_methods[name] = self._slow_apply_ended_at, len(names) > 1
             self._warn(
                 seconds,
                 "%s blocked this process for %s (sequence %d): it could not respond meanwhile, "
@@ -61,6 +68,20 @@ class LoopMonitor:
                 duration(seconds),
                 sequence,
             )
+
+    def slowness(self, method: str) -> str:
+        """Return how a recent call of a method blocked the process, with the remedy, or else "".
+
+        The text has no measured time, so that a viewer can show it once for all members.
+        """
+        ended_at, is_shared = self._slow_methods.get(method, (-math.inf, False))
+        if self._clock() - ended_at >= REMEMBERED_SECONDS:
+            return ""
+        cause = "a batch with this and other methods" if is_shared else "a call"
+        return (
+            f"{cause} blocked the process for over {duration(self._threshold_seconds)}. Move slow "
+            "work out of the method, or check whether the host was suspended or overloaded"
+        )
 
     def on_timer(self, late_seconds: float) -> None:
         """Warn if a timer fired much too late."""
