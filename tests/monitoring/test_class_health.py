@@ -4,6 +4,7 @@ import asyncio
 import shutil
 import uuid
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -254,6 +255,7 @@ def test_each_nondeterministic_method_is_a_finding(tmp_path, monkeypatch):
 def test_method_that_blocks_its_member_is_a_finding_for_a_while(tmp_path, monkeypatch):
     monkeypatch.setattr(loop_monitor, "MIN_DELAY_SECONDS", 0)
     monkeypatch.setattr(loop_monitor, "MIN_DELAY_ELECTION_TIMEOUTS", 0)
+    monkeypatch.setattr(loop_monitor, "MIN_CPU_SHARE", 0)
 
     async def main():
         async with helpers.cluster(tmp_path, "a", state=Shop()) as members:
@@ -267,3 +269,10 @@ def test_method_that_blocks_its_member_is_a_finding_for_a_while(tmp_path, monkey
             assert findings(member.status()) == []
 
     helpers.run(main())
+
+
+def test_method_is_not_blamed_for_a_suspension_of_its_process():
+    monitor = loop_monitor.LoopMonitor(Mock(), lambda: 0.0, 1.0, "Shop", lambda: 100.0)
+    monitor.on_slice(3.0, 1, "sell", cpu_before=99.99)
+    monitor.on_slice(0.5, 2, "report", cpu_before=99.9)
+    assert (monitor.slowness("sell"), "blocked" in monitor.slowness("report")) == ("", True)

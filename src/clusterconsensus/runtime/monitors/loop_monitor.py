@@ -18,6 +18,8 @@ AGAIN_SECONDS = 60.0
 """Minimum interval between warnings, unless the delay has doubled."""
 REMEMBERED_SECONDS = 600.0
 """How long the status names a method after a slow call, so that a migration is soon forgotten."""
+MIN_CPU_SHARE = 0.05
+"""A slow call that used less of a CPU is not remembered: its process was probably suspended."""
 
 
 class LoopMonitor:
@@ -26,6 +28,7 @@ class LoopMonitor:
     Arguments:
         election_timeout_seconds: Determines how long a delay must be to be logged.
         class_name: The name of the state's class.
+        cpu_seconds: Returns the CPU time of this thread.
     """
 
     def __init__(
@@ -34,10 +37,12 @@ class LoopMonitor:
         clock: Callable[[], float],
         election_timeout_seconds: float,
         class_name: str = "State",
+        cpu_seconds: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._class_name = class_name
         self._logger = logger
         self._clock = clock
+        self.cpu_seconds = cpu_seconds
         self._threshold_seconds = max(
             MIN_DELAY_SECONDS, MIN_DELAY_ELECTION_TIMEOUTS * election_timeout_seconds
         )
@@ -49,16 +54,20 @@ class LoopMonitor:
         self._slow_methods: dict[str, tuple[float, bool]] = {}
         """By method, when its latest slow call ended, and whether its batch had other methods."""
 
-    def on_slice(self, seconds: float, sequence: int, method: str = "") -> None:
+    def on_slice(
+        self, seconds: float, sequence: int, method: str = "", cpu_before: float = 0.0
+    ) -> None:
         """Warn if applying the entries up to ``sequence`` took long, which means a slow change.
 
         A slow request ends its slice, so ``method`` is the last one that was called, if any.
+        ``cpu_before`` is the result of ``cpu_seconds`` at the start of the slice.
         """
         if seconds >= self._threshold_seconds:
             self._slow_apply_ended_at = self._clock()
-            names = method.split(" or ")
-            for name in filter(None, names):
-                self._slow_methods[name] = self._slow_apply_ended_at, len(names) > 1
+            if method and self.cpu_seconds() - cpu_before >= MIN_CPU_SHARE * seconds:
+                names = method.split(" or ")
+                for name in names:
+                    self._slow_methods[name] = self._slow_apply_ended_at, len(names) > 1
             self._warn(
                 seconds,
                 "%s blocked this process for %s (sequence %d): it could not respond meanwhile, "
@@ -80,7 +89,7 @@ class LoopMonitor:
         cause = "a batch with this and other methods" if is_shared else "a call"
         return (
             f"{cause} blocked the process for over {duration(self._threshold_seconds)}. Move slow "
-            "work out of the method, or check whether the host was suspended or overloaded"
+            "work out of the method, or check whether the host is overloaded"
         )
 
     def on_timer(self, late_seconds: float) -> None:
