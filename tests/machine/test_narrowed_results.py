@@ -197,6 +197,34 @@ def test_serialize_as_any_leaves_the_fields_of_a_record_narrowed():
     assert plain_results(annotation, Page(STORED)) == [{"item": {"name": "ada"}}] * 2
 
 
+@dataclass
+class NumberedPage[T](Page[T]):
+    number: int = 1
+
+
+class Sheet[T](pydantic.BaseModel):
+    item: T
+
+
+class NumberedSheet[T](Sheet[T]):
+    number: int = 1
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("base", "value"),
+    [
+        (Page[User], NumberedPage(STORED)),
+        (Sheet[Owner], NumberedSheet(item=OWNER)),
+        (Sheet[Owner], NumberedSheet[Owner](item=OWNER)),
+    ],
+)
+def test_generic_subclass_is_sent_with_its_inherited_fields_narrowed(base, value):
+    site = returning(pydantic.SerializeAsAny[base], value)
+    data = encode_canonical(bind_query(site, ["get", [], {}])(site))
+    assert msgspec.msgpack.decode(data) == {"item": {"name": "ada"}, "number": 1}
+
+
 POLYMORPHIC = {"polymorphic_serialization": True}
 
 

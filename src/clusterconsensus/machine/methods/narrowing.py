@@ -18,7 +18,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice, repeat
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from msgspec import UNSET, Struct, ValidationError, msgpack
 
@@ -226,10 +226,11 @@ class Place:
         is_at_level_11 = self._whole.is_at_level_11
         base = class_of(record)
         is_requested = record in self._marked or (is_polymorphic(base) and not is_at_level_11)
-        if is_requested and base in cls.__mro__[1:]:
+        types = self._whole.field_types(record)
+        if is_requested and origin_of(base) in origin_of(cls).__mro__[1:]:
             record = cls
-        types = {name: [each] for name, each in self._whole.field_types(record).items()}
-        fields = self._places(types, is_model=is_model(record))
+            types = _subclass_types(cls, types)
+        fields = self._places({name: [types[name]] for name in types}, is_model=is_model(record))
         is_needed = fields or class_of(record) is not cls or _encodes_any_attribute(cls)
         return _Record(class_of(record), fields, is_at_level_11) if is_needed else None
 
@@ -298,6 +299,17 @@ def _record_for(cls: type, options: list[Any]) -> Any:
     if len(records) == 1 and set(_names_of(class_of(records[0]))) <= set(_names_of(cls)):
         return records[0]
     return None
+
+
+def _subclass_types(cls: type, base_types: dict[str, Any]) -> dict[str, Any]:
+    """Return the types of a subclass's fields. An instance has no type arguments, so a generic
+    field keeps the type that it has in the annotated base.
+    """
+    types = part_types_of(cls)
+    for name in types.keys() & base_types.keys():
+        if TypeVar in map(type, annotations_in(types[name], with_fields=False)):
+            types[name] = base_types[name]
+    return types
 
 
 def _encodes_any_attribute(cls: type) -> bool:
