@@ -3,7 +3,7 @@
 from collections import deque
 from dataclasses import dataclass, make_dataclass
 from datetime import date
-from typing import Any, Literal, NamedTuple, TypedDict
+from typing import Any, Literal, NamedTuple, Never, TypedDict
 
 import msgspec
 import pydantic
@@ -49,6 +49,22 @@ class Plain[A = Any, B = dict[str, list[int | None]], C = Literal["a"], Unused =
 
 
 @dataclass
+class Span[Start, When = Start]:
+    start: Start
+    end: When
+
+
+class Spans[Start, When = list[Start]](msgspec.Struct):
+    start: Start
+    ends: When
+
+
+@dataclass
+class Outcome[Problem = Never]:
+    problems: list[Problem]
+
+
+@dataclass
 class Bounded[When: date | None = date]:
     when: When
 
@@ -62,7 +78,7 @@ class Model[When = date](pydantic.BaseModel):
 @pytest.mark.parametrize(
     "annotation",
     [
-        *(Slot, Days, Row, Entry, Booking, Calendar, Calendar[str]),
+        *(Slot, Days, Row, Entry, Booking, Calendar, Calendar[str], Span[date], Spans[date]),
         *(deque[Slot | None], Slot[Slot], make_dataclass("Week", [("slots", list[Slot])])),
     ],
 )
@@ -72,7 +88,11 @@ def test_omitted_type_argument_is_refused(annotation):
 
 
 @pytest.mark.parametrize(
-    "annotation", [Slot[date], Slot[Any], DayBooking, Calendar[str, date], Plain, Bounded]
+    "annotation",
+    [
+        *(Slot[date], Slot[Any], DayBooking, Calendar[str, date], Plain, Bounded, Outcome),
+        *(Span, Span[int], Span[date, date], Spans[str]),
+    ],
 )
 def test_type_that_decodes_as_declared_is_accepted(annotation):
     check_declared(annotation, "slots")
