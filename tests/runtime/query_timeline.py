@@ -58,10 +58,10 @@ class Reports(Shop):
         return key
 
 
-async def start(shops, max_turn_seconds=0.0):
+async def start(shops, max_round_seconds=0.0):
     """Start a member. By default, a delay of this process cannot lengthen its turns."""
-    timeouts = max_turn_seconds / SETTINGS.election_timeout_seconds
-    shops.monkeypatch.setattr(query_slices, "MAX_TURN_TIMEOUTS", timeouts)
+    timeouts = max_round_seconds / SETTINGS.election_timeout_seconds
+    shops.monkeypatch.setattr(query_slices, "MAX_ROUND_TIMEOUTS", timeouts)
     timeline.runs.clear()
     shops.monkeypatch.setattr(line_helpers, "Shop", Reports)
     member = functools.partial(Participant, environment=Environment(clock=timeline.clock))

@@ -6,7 +6,8 @@ function has its own queue, and the queues take turns, so that a quick query doe
 slow ones.
 
 A *pause* separates two turns. If the application's other tasks keep the event loop busy, queries
-get as much time as they do: the pause has fewer iterations, and the next turn lasts as long.
+get as much time as they do: the pause has fewer iterations, and the next turn lasts as long. It is
+shorter if the two together would delay heartbeats so much that the master loses its role.
 """
 
 import asyncio
@@ -22,8 +23,9 @@ PAUSE_ITERATIONS = 3
 """The most iterations of the event loop in a pause. A heartbeat or a call needs several."""
 SHORTEST_PAUSE = 0.9
 """The share of a turn's time after which its pause may end early. Turns overrun a little."""
-MAX_TURN_TIMEOUTS = 0.2
-"""The election timeouts to which a turn may grow."""
+MAX_ROUND_TIMEOUTS = 0.2
+"""The election timeouts to which a turn may fill up its pause. A master that hears from no quorum
+for one timeout resigns, and the answer to a heartbeat takes about four iterations."""
 
 
 class QuerySlices:
@@ -38,7 +40,7 @@ class QuerySlices:
     def __init__(self, clock: Callable[[], float], seconds: float, election_seconds: float) -> None:
         self._clock = clock
         self._seconds = seconds
-        self._max_seconds = MAX_TURN_TIMEOUTS * election_seconds
+        self._max_seconds = MAX_ROUND_TIMEOUTS * election_seconds
         self._loop = asyncio.get_running_loop()
         self.ends_at = -math.inf
         """Before this time a query may run. Afterwards its caller must ``begin`` or ``wait``."""
@@ -99,7 +101,8 @@ class QuerySlices:
         """Resume waiting callers for one slice, and schedule another turn if some remain."""
         queues = self._queues
         began_at = self._clock()
-        ends_at = began_at + max(self._seconds, min(paused_seconds, self._max_seconds))
+        spare_seconds = self._max_seconds - paused_seconds
+        ends_at = began_at + max(self._seconds, min(paused_seconds, spare_seconds))
         self.ends_at = ends_at
         is_over = False
         try:
