@@ -86,11 +86,12 @@ def test_text_names_the_operation_of_the_reported_run(tmp_path, monkeypatch) -> 
         for text in ("operation 5 differs", "operation 7 differs")
     )
     monkeypatch.setattr(failure_report, "shrink", lambda *_: (smaller, reduced))
-    monkeypatch.setattr(failure_report, "record", lambda *arguments: arguments[-1])
-    monkeypatch.setattr(failure_report, "render", lambda result: result.violation.text)
+    monkeypatch.setattr(failure_report, "record", lambda *arguments: arguments[2:])
+    monkeypatch.setattr(failure_report, "render", repr)
     out, page = io.StringIO(), tmp_path / "page.html"
     failure_report.print_failure(first, options, out, report=page, may_shrink=True)
-    assert re.findall(r"operation \d+ differs", out.getvalue()) == [page.read_text()]
+    assert re.findall(r"operation \d+ differs", out.getvalue()) == ["operation 7 differs"]
+    assert page.read_text() == repr((smaller, reduced))
 
 
 @pytest.mark.parametrize(

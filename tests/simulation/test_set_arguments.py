@@ -2,6 +2,7 @@
 
 import itertools
 from dataclasses import dataclass
+from random import Random
 
 import pytest
 from pydantic import BaseModel
@@ -10,6 +11,9 @@ from clusterconsensus import Machine
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.simulation import check_state
 from clusterconsensus.simulation.machine_calls import as_submitted
+from clusterconsensus.simulation.state_checks import load_state
+from clusterconsensus.simulation.state_checks.apply import draw
+from clusterconsensus.simulation.workloads import OwnWorkload
 from clusterconsensus.state import Context
 
 COLLIDING = (0, 8, 16)
@@ -63,6 +67,17 @@ def test_equal_sets_give_the_same_call(name):
 
 def test_equal_sets_give_the_same_change_of_another_state():
     assert len(encodings(object(), lambda items: {"add": set(items)})) == 1
+
+
+@pytest.mark.essential
+def test_check_and_simulation_sort_the_sets_of_a_workload():
+    def numbers(rng):
+        return CHANGES["set"](rng.sample(COLLIDING, 3))
+
+    assert len(set(draw(numbers, load_state(Desk), 1, 10))) == 1
+    workload = OwnWorkload(Desk, numbers, codec=object())
+    workload.make_state()
+    assert {tuple(workload.next(Random(seed))[1][0]) for seed in range(10)} == {COLLIDING}
 
 
 def test_custom_codec_of_another_state_gets_the_set():

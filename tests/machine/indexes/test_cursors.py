@@ -67,6 +67,15 @@ def test_cursor_of_another_beginning_is_refused():
         index(starts_with="a", cursor=page_at(11, start="b")[1])
 
 
+@pytest.mark.parametrize(("reverse", "rest"), [(False, ["b", "c"]), (True, ["b", "a"])])
+def test_next_page_has_a_row_that_was_added_after_the_last_one(reverse, rest):
+    names = Names()
+    names.names = {0: "a", 1: "c"}
+    cursor = names.by_name(limit=1, reverse=reverse).next
+    names.names = {0: "a", 1: "c", 2: "b"}
+    assert list(names.by_name(cursor=cursor, reverse=reverse).values()) == rest
+
+
 def test_cursor_stays_valid_with_other_bounds():
     index = Names().by_name
     assert list(index(at_most="b", cursor=index(at_most="ab", limit=3).next)) == [3, 4, 5]
