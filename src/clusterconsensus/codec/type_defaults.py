@@ -1,7 +1,7 @@
 """Finds a generic type that relies on the default of a type parameter, which msgspec ignores.
 
-It decodes a bare ``Slot``, where ``class Slot[When = date]``, like ``Slot[Any]``. In ``Span[date]``,
-where ``class Span[Start, End = Start]``, it does not replace the second ``Start``.
+It decodes a bare ``Slot``, where ``class Slot[When = date]``, like ``Slot[Any]``. In
+``Span[date]``, where ``class Span[Start, End = Start]``, it does not replace the second ``Start``.
 """
 
 from annotationlib import type_repr
