@@ -37,7 +37,7 @@ def refuse_real_store(directory: str | None) -> None:
         "a test would use the real store: set TEST_RUNNER to "
         "'clusterconsensus.django.testing.Runner', or add 'clusterconsensus.django.testing' to "
         "pytest_plugins. An async or unshared store needs a temporary store's redirect instead. "
-        f"If the store exists only for these tests, set {SETTING} = True"
+        f"If the store exists only for these tests, set {SETTING} = True in Django's settings"
     )
 
 
