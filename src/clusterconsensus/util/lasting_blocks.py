@@ -5,12 +5,7 @@ ends when the result of ``ExitStack.pop_all`` is dropped, although that must run
 """
 
 from collections.abc import Callable
-from contextlib import (
-    AbstractAsyncContextManager,
-    AbstractContextManager,
-    AsyncContextDecorator,
-    ContextDecorator,
-)
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial, wraps
 from typing import Any
 
@@ -18,12 +13,17 @@ _entered: set[object] = set()
 """The context managers between their entry and their exit."""
 
 
-class LastingBlock[ValueT](ContextDecorator):
+class LastingBlock[ValueT]:
     """A block that enters a new context manager each time, and keeps that until the exit."""
 
     def __init__(self, make: Callable[[], AbstractContextManager[ValueT]]) -> None:
         self._make = make
         self._managers: list[AbstractContextManager[ValueT]] = []
+
+    def __call__(self, function: Callable[..., Any]) -> Any:
+        """Decorate a function. Its calls can overlap, so they must not share this object."""
+        decorate: Any = self._make()
+        return decorate(function)
 
     def __enter__(self) -> ValueT:
         manager = self._make()
@@ -38,12 +38,17 @@ class LastingBlock[ValueT](ContextDecorator):
         return manager.__exit__(*details)
 
 
-class AsyncLastingBlock[ValueT](AsyncContextDecorator):
+class AsyncLastingBlock[ValueT]:
     """A ``LastingBlock`` for ``async with``."""
 
     def __init__(self, make: Callable[[], AbstractAsyncContextManager[ValueT]]) -> None:
         self._make = make
         self._managers: list[AbstractAsyncContextManager[ValueT]] = []
+
+    def __call__(self, function: Callable[..., Any]) -> Any:
+        """See ``LastingBlock.__call__``."""
+        decorate: Any = self._make()
+        return decorate(function)
 
     async def __aenter__(self) -> ValueT:
         manager = self._make()
