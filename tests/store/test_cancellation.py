@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from clusterconsensus.jobs import Jobs
-from clusterconsensus.store import QuotaExceededError, WaitTimeoutError
+from clusterconsensus.store import CostLimitError, QuotaExceededError, WaitTimeoutError
 from clusterconsensus.store.model.atomic_operations import Append
 from clusterconsensus.store.model.operations import SetQuota, Transaction
 from clusterconsensus.store.model.validation import walk
@@ -212,6 +212,72 @@ async def test_clear_leaves_no_timer_if_runs_of_delayed_entries_overlap(cluster,
     for priority, delay in ((1, 100), (3, 200), (2, 300)):
         await store.queue("x").put("x", priority=priority, delay=delay)
     assert (await store.queue("x").clear(), await keys(store)) == (3, [])
+
+
+def before_first_transaction(store, action):
+    """Run an action between the reads of a ``clear`` and its first removal."""
+    transaction = store.transaction
+
+    async def delayed(*arguments, **options):
+        store.transaction = transaction
+        await action()
+        return await transaction(*arguments, **options)
+
+    store.transaction = delayed
+
+
+@in_virtual_time
+@pytest.mark.parametrize("delay", [0, 100])
+@pytest.mark.parametrize("new_delay", [0, 150, 300])
+async def test_clear_spares_an_entry_that_is_put_within_a_run(cluster, delay, new_delay):
+    store, queue = cluster.process(), cluster.process().queue("x")
+    await queue.put("old", priority=1, delay=delay)
+    await queue.put("old", priority=3, delay=delay * 2)
+    before_first_transaction(store, lambda: queue.put("new", priority=2, delay=new_delay))
+    assert await store.queue("x").clear() == 2
+    async with queue.take(timeout=400) as entry:
+        assert entry.value == b"new"
+
+
+@in_virtual_time
+async def test_clear_spares_a_timer_that_is_put_within_a_run(cluster):
+    store, queue = cluster.process(), cluster.process().queue("x")
+    await queue.put("old", delay=100)
+    await queue.put("old", delay=200)
+    before_first_transaction(store, lambda: queue.put("new", delay=150))
+    assert await store.queue("x").clear() == 2
+    async with queue.take(timeout=400) as entry:
+        assert entry.value == b"new"
+
+
+@in_virtual_time
+@pytest.mark.parametrize("delay", [0, 1])
+async def test_clear_spares_an_entry_of_a_run_that_a_consumer_takes(cluster, delay):
+    store, queue = cluster.process(), cluster.process().queue("x")
+    await queue.put_many(["taken", "waiting"], delay=delay)
+    async with contextlib.AsyncExitStack() as stack:
+        before_first_transaction(store, lambda: stack.enter_async_context(queue.take()))
+        assert (await store.queue("x").clear(), await queue.size()) == (1, 1)
+
+
+@in_virtual_time
+async def test_clear_leaves_no_timer_of_an_entry_that_is_delayed_again(cluster):
+    store, queue = cluster.process(), cluster.process().queue("x", backoff=500)
+    await queue.put("x", delay=1)
+    before_first_transaction(store, lambda: fail(queue))
+    await store.queue("x").clear()
+    assert len((await store.range("queue/x/tries/due/")).kvs) == await queue.size()
+
+
+@in_virtual_time
+async def test_clear_removes_entries_singly_if_their_range_is_too_large_to_compare(cluster):
+    async def refuse():  # as a member does if a million dead letters lie within the run
+        raise CostLimitError("the request would examine too many keys")
+
+    store = cluster.process()
+    await store.queue("x").put_many(["a", "b"])
+    before_first_transaction(store, refuse)
+    assert (await store.queue("x").clear(), await keys(store)) == (2, [])
 
 
 @pytest.mark.essential

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from clusterconsensus.store.caller.key_store import KeyStore
 from clusterconsensus.store.caller.waiting import Deadline
-from clusterconsensus.store.model.errors import QuotaExceededError, WaitTimeoutError
+from clusterconsensus.store.model.errors import CostLimitError, QuotaExceededError, WaitTimeoutError
 from clusterconsensus.store.model.layout import QueueKeys, end_of_directory, parse_timed_name
 from clusterconsensus.store.model.limits import MAX_OPERATIONS, MAX_VALUE_BYTES
 from clusterconsensus.store.model.operations import (
@@ -142,7 +142,10 @@ class Cancellation:
             conditions.append(_at_most(claims, CompareTarget.VERSION, 0))
         deletions = [Delete(*bounds) for bounds in deleted]
         timeout = self._deadline.request_timeout
-        result = await self._store.transaction(conditions, deletions, timeout=timeout)
+        try:
+            result = await self._store.transaction(conditions, deletions, timeout=timeout)
+        except CostLimitError:  # a condition costs a step for each key within the run
+            return 0
         return cast(DeleteResult, result.responses[0]).deleted if result.succeeded else 0
 
     async def _remove_page(self, page: Sequence[bytes]) -> int:
