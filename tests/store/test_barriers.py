@@ -20,6 +20,13 @@ async def test_waiter_notices_a_lowering_between_two_raisings(cluster):
 
 
 @in_virtual_time
+async def test_party_with_a_slash_stores_the_value_that_0_18_0_requires(cluster):
+    store = cluster.process()
+    async with store.double_barrier("x", 1, "1/b"):
+        assert await store.get("group/barrier/x/1/b") == b"group/barrier/x/"
+
+
+@in_virtual_time
 async def test_leaving_a_double_barrier_times_out(cluster):
     store = cluster.process()
     slow = await started(hold(store.double_barrier("x", 2, "slow"), 10))
