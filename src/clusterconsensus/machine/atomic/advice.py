@@ -7,7 +7,7 @@ from typing import Any
 
 from clusterconsensus.machine.atomic.inner_calls import InnerCalls
 from clusterconsensus.machine.atomic.plan import plan_of
-from clusterconsensus.machine.atomic.table import VIEWED
+from clusterconsensus.machine.table_views import VIEWED
 
 logger = logging.getLogger("clusterconsensus.machine")
 

@@ -6,19 +6,20 @@ memory.
 
 import weakref
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any
 
 import msgspec
-
-from clusterconsensus.util.tracking import acyclic
 
 BLOCK = 16
 """A block of twice as many entries is split. Each change decodes and encodes a whole block."""
 
 type Part = tuple[Sequence[bytes], Sequence[Any]]
 """Sorted entries, and their table keys."""
+
+type Prepare = Callable[[list[Any]], list[Any]]
+"""Returns the list that a block keeps for a new list of table keys."""
 
 pack = msgspec.msgpack.Encoder().encode
 unpack = msgspec.msgpack.Decoder(list[bytes]).decode
@@ -79,10 +80,11 @@ class Span:
 class Blocks:
     """Entries in their order, each with the table key of its row."""
 
-    __slots__ = ("_firsts", "_is_shared", "_keys", "_packed", "_spans", "_unpacked")
+    __slots__ = ("_firsts", "_is_shared", "_keys", "_packed", "_prepare", "_spans", "_unpacked")
 
-    def __init__(self, parts: Iterable[Part] = ()) -> None:
+    def __init__(self, parts: Iterable[Part] = (), prepare: Prepare = list) -> None:
         """Create the list from parts that follow each other in order."""
+        self._prepare = prepare
         self._firsts: list[bytes] = []
         self._packed: list[bytes] = []
         self._keys: list[list[Any]] = []
@@ -96,7 +98,7 @@ class Blocks:
             for start in range(0, len(entries), BLOCK):
                 self._firsts.append(detached(entries[start]))
                 self._packed.append(pack(entries[start : start + BLOCK]))
-                self._keys.append(acyclic(list(keys[start : start + BLOCK])))
+                self._keys.append(self._prepare(list(keys[start : start + BLOCK])))
 
     def _entries(self, block: int) -> list[bytes]:
         """Return the entries of a block, which the caller must not modify."""
@@ -178,7 +180,7 @@ class Blocks:
         block = (bisect_right(self._firsts, entry) or 1) - 1
         if self._spans:
             self._own_lists()
-            self._keys[block] = acyclic(self._keys[block].copy())
+            self._keys[block] = self._prepare(self._keys[block].copy())
         packed, entries = self._unpacked
         self._unpacked = b"", []
         if packed is not self._packed[block]:
@@ -203,7 +205,7 @@ class Blocks:
     def _insert_block(self, block: int, entries: list[bytes], keys: list[Any]) -> None:
         self._firsts.insert(block, entries[0])
         self._packed.insert(block, pack(entries))
-        self._keys.insert(block, acyclic(keys))
+        self._keys.insert(block, self._prepare(keys))
 
     def _delete_block(self, block: int) -> None:
         del self._firsts[block], self._packed[block], self._keys[block]

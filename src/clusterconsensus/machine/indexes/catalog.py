@@ -41,7 +41,7 @@ class TableIndexes:
         """Whether the indexes may differ from the table, so that they must be built again."""
         self.written: list[tuple[Any, Any]] = []
         """The list in which the running call, or else the next one, notes its writes."""
-        self.by_name = {each.name: Entries(each) for each in definitions}
+        self.by_name = {each.name: Entries(each, acyclic) for each in definitions}
         is_fixed = table in plan.flat or all(each.key is None for each in definitions)
         self.holders = None if is_fixed else Holders()
         """None if no key can change while its row stays in the table."""

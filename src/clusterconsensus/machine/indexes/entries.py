@@ -6,7 +6,7 @@ from itertools import compress, pairwise
 from operator import itemgetter
 from typing import Any
 
-from clusterconsensus.machine.indexes.blocks import Blocks, Part
+from clusterconsensus.machine.indexes.blocks import Blocks, Part, Prepare
 from clusterconsensus.machine.indexes.definition import (
     BROKEN,
     NO_ENTRIES,
@@ -23,11 +23,21 @@ _mark_in = itemgetter(slice(-MARK_BYTES, None))
 class Entries:
     """The entries of an index in their order. It is built by ``load``, and then ``finish``."""
 
-    __slots__ = ("_marks", "_runs", "blocks", "definition", "duplicates", "forms", "omitted")
+    __slots__ = (
+        "_marks",
+        "_prepare",
+        "_runs",
+        "blocks",
+        "definition",
+        "duplicates",
+        "forms",
+        "omitted",
+    )
 
-    def __init__(self, definition: Definition) -> None:
+    def __init__(self, definition: Definition, prepare: Prepare = list) -> None:
         self.definition = definition
-        self.blocks = Blocks()
+        self._prepare = prepare
+        self.blocks = Blocks((), prepare)
         self.forms = NO_FORMS
         self.omitted = 0
         """The number of rows whose key cannot be computed."""
@@ -48,7 +58,8 @@ class Entries:
     def finish(self) -> None:
         """Put the loaded rows in order."""
         parts = merged(self._runs)
-        self.blocks = Blocks(self._counting_duplicates(parts) if self.definition.unique else parts)
+        counted = self._counting_duplicates(parts) if self.definition.unique else parts
+        self.blocks = Blocks(counted, self._prepare)
         self.forms = forms_of(frozenset(self._marks))
         self._runs = []
 
