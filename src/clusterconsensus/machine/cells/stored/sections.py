@@ -1,0 +1,158 @@
+"""A *section* is a dict of cells: the rows of one table, or one of the store's own four dicts.
+
+The keys are Python objects, so that they are equal exactly where a dict's keys would be. A key
+that names a class of the application could be decoded differently by another version of it, so its
+stored bytes, its *spelling*, are kept beside it.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import repeat
+from typing import Any, Protocol
+
+from clusterconsensus.errors import SnapshotError
+from clusterconsensus.machine.cells.stored.trees import Tree, pack, unpack
+from clusterconsensus.util.checksum import crc32, small_crc32
+
+SEAL_BYTES = 8
+"""A section puts a *seal* before each cell: the rank of its insertion, and a checksum of its key.
+So the sum of the checksums of the sealed cells covers the keys and their order."""
+_RANK_BYTES = 5
+_KEY_BITS = 8 * (SEAL_BYTES - _RANK_BYTES)
+
+
+@dataclass(frozen=True)
+class Opaque:
+    """Stands for a key that this member's class cannot read."""
+
+    spelling: bytes
+    reason: str = field(compare=False)
+
+
+class Keys(Protocol):
+    """The conversion between keys and trees."""
+
+    def key_tree(self, key: Any) -> Tree:
+        """Return the tree of a key."""
+
+    def read_key(self, tree: Tree) -> tuple[Any, bool]:
+        """Return a key or an ``Opaque``, and whether it consists only of built-in types."""
+
+
+type Resolved = tuple[Any, bytes | None]
+"""A key, and its spelling if the section must keep that."""
+
+
+class Section:
+    """Sealed cells by key, in the order of their insertion."""
+
+    __slots__ = ("_by_spelling", "_seed", "cells", "digest", "next_rank", "opaque", "spellings")
+
+    def __init__(self, name: str) -> None:
+        self._seed = small_crc32(name.encode())
+        self.cells: dict[Any, bytes] = {}
+        self.digest = 0
+        self.next_rank = 0
+        self.spellings: dict[Any, bytes] = {}
+        self._by_spelling: dict[bytes, Any] = {}
+        self.opaque: set[Opaque] = set()
+
+    def __getitem__(self, key: Any) -> bytes:
+        return self.cells[key][SEAL_BYTES:]
+
+    def get(self, key: Any) -> bytes | None:
+        """Return the cell of a key, or None."""
+        sealed = self.cells.get(key)
+        return sealed and sealed[SEAL_BYTES:]
+
+    def tree_of(self, key: Any, keys: Keys) -> Tree:
+        """Return the tree by which all members find a stored key."""
+        return unpack(self.spellings[key]) if key in self.spellings else keys.key_tree(key)
+
+    def resolve(
+        self, trees: Sequence[Tree], are_kept: Iterable[object], keys: Keys
+    ) -> Iterator[Resolved]:
+        """Decode the keys of successive writes. ``are_kept`` is false for each deletion."""
+        if not self.spellings and list not in map(type, trees):
+            return zip(trees, repeat(None))
+        return self._resolve_spellings(trees, are_kept, keys)
+
+    def _resolve_spellings(
+        self, trees: Sequence[Tree], are_kept: Iterable[object], keys: Keys
+    ) -> Iterator[Resolved]:
+        deleted: set[Any] = set()
+        written: set[Any] = set()
+        for tree, is_kept in zip(trees, are_kept, strict=False):
+            spelling = pack(tree)
+            key = self._by_spelling.get(spelling)
+            is_built_in = False
+            if key is None or key in deleted:
+                key, is_built_in = keys.read_key(tree)
+                others = self.spellings if is_built_in else self.cells
+                if key in written or (key in others and key not in deleted):
+                    key = Opaque(spelling, f"two stored keys would both become {key!r:.80}")
+                    is_built_in = False
+            (written if is_kept else deleted).add(key)
+            yield key, None if is_built_in else spelling
+
+    def put(self, key: Any, spelling: bytes | None, tree: Tree, cell: bytes | None) -> bytes | None:
+        """Insert, replace or delete the cell of a key that has a tree. Return its earlier cell."""
+        old = self.cells.get(key)
+        if old is not None:
+            self.digest -= crc32(old)
+        if cell is None:
+            del self.cells[key]
+            if spelling is not None:
+                del self.spellings[key], self._by_spelling[spelling]
+                self.opaque.discard(key)
+        else:
+            if old is None:
+                seal = self._seal(self.next_rank, tree)
+                self.next_rank += 1
+                if spelling is not None:
+                    self._keep_spelling(key, spelling)
+            else:
+                seal = old[:SEAL_BYTES]
+            sealed = self.cells[key] = seal + cell
+            self.digest += crc32(sealed)
+        return old and old[SEAL_BYTES:]
+
+    def _seal(self, rank: int, tree: Tree) -> bytes:
+        checksum = small_crc32(pack(tree), self._seed) >> (32 - _KEY_BITS)
+        return (rank << _KEY_BITS | checksum).to_bytes(SEAL_BYTES)
+
+    def _keep_spelling(self, key: Any, spelling: bytes) -> None:
+        self.spellings[key] = spelling
+        self._by_spelling[spelling] = key
+        if type(key) is Opaque:
+            self.opaque.add(key)
+
+    def extend(self, trees: Sequence[Tree], sealed: Sequence[bytes], keys: Keys) -> list[Any]:
+        """Append sealed cells, and return their keys.
+
+        Raises:
+            SnapshotError: their seals show another order.
+        """
+        last = next(reversed(self.cells.values()), b"")
+        ranks = [each[:_RANK_BYTES] for each in (last, *sealed)]
+        if ranks != sorted(ranks):
+            raise SnapshotError("the snapshot's rows are out of order, so it is corrupt")
+        resolved = list(self.resolve(trees, sealed, keys))
+        for (key, spelling), cell in zip(resolved, sealed, strict=True):
+            self.cells[key] = cell
+            if spelling is not None:
+                self._keep_spelling(key, spelling)
+        self.digest += sum(map(crc32, sealed))
+        return [key for key, _ in resolved]
+
+    def copy(self) -> Section:
+        """Return a section that later writes do not change."""
+        made = Section("")
+        made._seed = self._seed
+        made.cells = self.cells.copy()
+        made.digest = self.digest
+        made.next_rank = self.next_rank
+        made.spellings = self.spellings.copy()
+        made._by_spelling = self._by_spelling.copy()
+        made.opaque = self.opaque.copy()
+        return made

@@ -1,0 +1,95 @@
+"""The format of a snapshot of a store. **Stored data has it, so it must never change.**
+
+A snapshot is a series of frames. Each has a length and then MessagePack, both with a checksum. The
+first has the store's counters and digest. Each further one has the name of a section, keys, and
+sealed cells.
+"""
+
+from collections.abc import Iterable, Iterator
+from itertools import batched
+
+from clusterconsensus.errors import SnapshotError
+from clusterconsensus.machine.cells.stored.sections import Keys, Section
+from clusterconsensus.machine.cells.stored.store import Store
+from clusterconsensus.machine.cells.stored.trees import Tree, pack, unpack
+from clusterconsensus.state import Readable
+from clusterconsensus.util.checksum import crc32
+
+FORMAT = "cells 1"
+_LENGTH_BYTES = 8
+_CHECKSUM_BYTES = 4
+_CELLS_PER_FRAME = 1024
+"""Encoding or decoding a frame holds the interpreter lock."""
+
+
+def snapshot_of(store: Store, keys: Keys) -> Iterator[bytes]:
+    """Copy the store's dicts now, and return frames that any thread can take later."""
+    sections = {name: store[name].copy() for name in sorted(store) if store[name].next_rank}
+    ranks = {name: section.next_rank for name, section in sections.items()}
+    return _frames([FORMAT, store.digest, store.next_number, ranks], sections, keys)
+
+
+def _frames(head: Tree, sections: dict[str, Section], keys: Keys) -> Iterator[bytes]:
+    yield _frame(head)
+    for name, section in sections.items():
+        for some in batched(section.cells.items(), _CELLS_PER_FRAME, strict=False):
+            trees = [section.tree_of(key, keys) for key, _ in some]
+            yield _frame([name, trees, [sealed for _, sealed in some]])
+
+
+def _frame(tree: Tree) -> bytes:
+    data = pack(tree)
+    length = len(data).to_bytes(_LENGTH_BYTES)
+    return b"".join((_checksum(length), length, _checksum(data), data))
+
+
+def _checksum(data: bytes) -> bytes:
+    return crc32(data).to_bytes(_CHECKSUM_BYTES)
+
+
+def frames_in(snapshot: Readable) -> Iterator[Tree]:
+    """Decode the frames of a snapshot, or raise ``SnapshotError``."""
+    checksum = snapshot.read(_CHECKSUM_BYTES)
+    while True:
+        length = int.from_bytes(_read(snapshot, _LENGTH_BYTES, checksum))
+        yield unpack(_read(snapshot, length, snapshot.read(_CHECKSUM_BYTES)))
+        if not (checksum := snapshot.read(_CHECKSUM_BYTES)):
+            return
+
+
+def _read(snapshot: Readable, size: int, checksum: bytes) -> bytes:
+    data = snapshot.read(size)
+    if len(data) != size or _checksum(data) != checksum:
+        raise SnapshotError("a part of the snapshot does not match its checksum, so it is corrupt")
+    return data
+
+
+class Loader:
+    """Fills a new store. The first frames have the catalog, without which no key can be read."""
+
+    def __init__(self, head: Tree) -> None:
+        form, self._digest, next_number, ranks = head
+        if form != FORMAT:
+            raise SnapshotError(f"the snapshot has the format {form!r:.40}, not {FORMAT!r}")
+        self.store = Store()
+        self.store.next_number = next_number
+        for name, rank in ranks.items():
+            self.store[name].next_rank = rank
+
+    def add_own_sections(self, frames: Iterator[Tree], keys: Keys) -> list[Tree]:
+        """Add the frames that precede those of the tables. Return the next one, if there is one."""
+        for frame in frames:
+            if frame[0].isidentifier():
+                return [frame]
+            self.add([frame], keys)
+        return []
+
+    def add(self, frames: Iterable[Tree], keys: Keys) -> None:
+        """Add the cells of some frames."""
+        for name, trees, cells in frames:
+            self.store.extend(name, trees, cells, keys)
+
+    def finish(self) -> None:
+        """Raise ``SnapshotError`` unless the store has the recorded digest."""
+        if self.store.digest != self._digest:
+            raise SnapshotError("the snapshot's cells do not match its digest, so it is corrupt")

@@ -1,0 +1,6 @@
+"""The internal switch between the two engines of classes. It is no public setting."""
+
+import os
+
+IS_ON = os.environ.get("MACHINE_ON_CELLS") == "1"
+"""Whether the direct calls of unit tests use this engine."""
