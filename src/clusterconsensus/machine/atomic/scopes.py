@@ -8,8 +8,10 @@ Assignments go into the scope, and reach the real ``__dict__`` only on success. 
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from threading import get_ident
-from types import GetSetDescriptorType
 from typing import Any, Protocol
+
+from clusterconsensus.machine.cells.scope import CellScope
+from clusterconsensus.machine.cells.scope import storage_of as storage_of
 
 _MISSING = sentinel("_MISSING")
 
@@ -40,12 +42,6 @@ class Scope(dict[str, Any]):
     call: Opener
 
 
-def storage_of(kind: type) -> Any:
-    """Return the descriptor that gets and sets the dict in which Python looks up attributes."""
-    found = (vars(base).get("__dict__") for base in kind.__mro__)
-    return next(each for each in found if type(each) is GetSetDescriptorType)
-
-
 class Gate:
     """Stands in the class for a mutable attribute. On the class, it gives the initial value."""
 
@@ -66,6 +62,8 @@ class Gate:
                 if call.thread == get_ident() and name in call.values:
                     return call.open(name, values)
                 values = call.values
+            elif type(values) is CellScope:
+                return values.session.open(name)
             if name in values:  # another thread's call is running, or has just ended
                 return values[name]
         if self._initial is _MISSING:
@@ -97,7 +95,7 @@ def hide_scopes(kind: type[Any]) -> None:
     def attributes(machine: object) -> dict[str, Any]:
         values: dict[str, Any] = stored(machine)
         if type(values) is not Scope:
-            return values
+            return values.session.open_all() if type(values) is CellScope else values
         call = values.call
         return call.open_all(machine, values) if call.thread == get_ident() else call.values
 

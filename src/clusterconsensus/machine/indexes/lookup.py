@@ -1,6 +1,6 @@
 """Finds rows in an index of one machine."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sized
 from functools import partial
 from itertools import islice
 from threading import get_ident
@@ -8,6 +8,9 @@ from typing import Any, TypedDict, Unpack, overload
 
 from clusterconsensus.machine.atomic.calls import running_call
 from clusterconsensus.machine.atomic.direct_calls import level_in_force
+from clusterconsensus.machine.cells import switch
+from clusterconsensus.machine.cells.scope import session_of
+from clusterconsensus.machine.cells.sessions.direct import index_between_calls
 from clusterconsensus.machine.indexes.blocks import Blocks, Span
 from clusterconsensus.machine.indexes.catalog import FEW_ROWS, Catalog, TableIndexes, catalog_of
 from clusterconsensus.machine.indexes.cursors import Cursors
@@ -104,9 +107,7 @@ class Lookup[K, V, I]:
         name = self._definition.name
         if limit is not None and (type(limit) is not int or limit < 0):
             raise ValueError(f"limit must be an integer of 0 or more, or None, not {limit!r:.80}")
-        catalog = catalog_of(self._machine)
-        table, indexes = self._current(catalog)
-        entries = indexes.by_name[name]
+        table, entries, written, token = self._current()
         try:
             keys = _Range(entries, equal)
             if at_least is not None:
@@ -127,15 +128,29 @@ class Lookup[K, V, I]:
             keys.start_at(self._cursors(equal, keys).position_of(cursor) + ABOVE_ALL)
         found, border = _page(entries.blocks, keys, table, where, limit, reverse=bool(reverse))
         following = partial(self._cursors(equal, keys).between, *border) if border else None
-        is_counted = type(found) is Span and indexes.size > FEW_ROWS and not indexes.is_stale
-        return Rows(
-            table, found, following, indexes.written if is_counted else None, catalog.token()
-        )
+        return Rows(table, found, following, written if type(found) is Span else None, token)
 
     def _cursors(self, equal: tuple[object, ...], keys: _Range) -> Cursors:
-        return Cursors(self._definition.name, equal, keys.beginning, level_in_force(self._machine))
+        session = session_of(self._machine)
+        level = session.level if session else level_in_force(self._machine)
+        return Cursors(self._definition.name, equal, keys.beginning, level)
 
-    def _current(self, catalog: Catalog) -> tuple[Mapping[K, V], TableIndexes]:
+    def _current(self) -> tuple[Mapping[K, V], Entries, Sized | None, object]:
+        """Return the table, the index's entries, and the last two arguments of ``Rows``."""
+        machine = self._machine
+        if session := session_of(machine):
+            return *session.index(self._definition), None
+        catalog = catalog_of(machine)
+        if switch.IS_ON and not (
+            catalog.is_guarded or catalog.is_untracked or running_call(machine)
+        ):
+            return *index_between_calls(machine, self._definition), None, None
+        table, indexes = self._in_catalog(catalog)
+        is_counted = indexes.size > FEW_ROWS and not indexes.is_stale
+        entries = indexes.by_name[self._definition.name]
+        return table, entries, indexes.written if is_counted else None, catalog.token()
+
+    def _in_catalog(self, catalog: Catalog) -> tuple[Mapping[K, V], TableIndexes]:
         """Return the table as this thread may have it, and the present content of its indexes."""
         machine = self._machine
         name = self._definition.table

@@ -1,0 +1,84 @@
+"""Erases the data of retired attributes and fields, in batches between which calls can run."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import batched, islice
+from typing import Any
+
+from clusterconsensus.machine.cells.deploys.takeover import ERASED_KEY, catalog_batch, rewrite
+from clusterconsensus.machine.cells.layouts.binding import retires
+from clusterconsensus.machine.cells.layouts.conformity import typed_dicts_in
+from clusterconsensus.machine.cells.layouts.layout import VALUE
+from clusterconsensus.machine.cells.sessions.replica import Replica
+from clusterconsensus.machine.cells.sessions.transaction import Transaction
+from clusterconsensus.machine.cells.stored.batches import SectionWrites, encode_batch
+from clusterconsensus.machine.cells.stored.store import ATTRIBUTES, CATALOG
+from clusterconsensus.machine.cells.stored.trees import pack
+
+BATCH_ROWS = 1000
+
+
+def is_erased(replica: Replica) -> bool:
+    """Return whether the store has nothing that its latest layout retires."""
+    return not replica.description.layout.retired or ERASED_KEY in replica.store[CATALOG].cells
+
+
+def erase(replica: Replica, version: int) -> Iterator[bytes]:
+    """Yield the batches, some of them empty. Each must be committed before the next.
+
+    Raises:
+        UnreadableError: a value has another field that this class lacks, and does not retire.
+    """
+    layout = replica.description.layout
+    for name in layout.retired:
+        if name not in layout.attributes and replica.is_stored(name):
+            yield from _erase_attribute(replica, name)
+    has_retired_fields = any(each.drops_retired for each in replica.binding.conversions.values())
+    for name in layout.attributes:
+        if has_retired_fields or name in replica.with_typed_dicts:
+            yield from _erase_fields(replica, version, name)
+    yield catalog_batch(replica, {ERASED_KEY: pack(True)})
+
+
+def _erase_attribute(replica: Replica, name: str) -> Iterator[bytes]:
+    store, keys = replica.store, replica.binding.keys
+    while some := list(islice(reversed(store[name].cells), BATCH_ROWS)):
+        yield encode_batch(store, keys, {name: SectionWrites(deleted=some)}, {})
+    writes = {ATTRIBUTES: SectionWrites(deleted=[name]), name: SectionWrites(is_cleared=True)}
+    yield encode_batch(store, keys, writes, {})
+
+
+def _erase_fields(replica: Replica, version: int, name: str) -> Iterator[bytes]:
+    """Store an attribute again. Decoding leaves the retired fields out."""
+    description, rows = replica.description, replica.store[name]
+
+    def use_whole(transaction: Transaction) -> None:
+        value = transaction.open(name)
+        value = transaction.scope[name] = value.copy() if replica.has_rows(name) else value
+        _delete_retired_keys(replica, [value], description.layout.attributes[name])
+
+    def use_rows(keys: Sequence[Any], transaction: Transaction) -> None:
+        table = transaction.open(name)
+        found = [table[key] for key in keys if key in table]
+        _delete_retired_keys(replica, found, description.row_place(name, VALUE))
+
+    key_tree = replica.binding.keys.key_tree
+    replica.check_keys(name)
+    # A key can change only if its row is inserted again, so all rows are, to keep their order.
+    has_old_keys = any(pack(key_tree(key)) != spelling for key, spelling in rows.spellings.items())
+    if has_old_keys or not replica.has_rows(name):
+        yield rewrite(replica, version, use_whole)
+        return
+    for keys in batched(list(rows.cells), BATCH_ROWS, strict=False):
+        yield rewrite(replica, version, partial(use_rows, keys))
+
+
+def _delete_retired_keys(replica: Replica, values: list[Any], place: int) -> None:
+    """Delete those of each ``TypedDict``, which decoding keeps."""
+    description = replica.description
+    seen: dict[tuple[int, int], Any] = {}
+    for value in values if replica.with_typed_dicts else ():
+        for typed, fields, cls in typed_dicts_in(description, value, place, seen):
+            for key in [each for each in typed if each not in fields and type(each) is str]:
+                if retires(description.layout.retired, cls, key):
+                    del typed[key]
