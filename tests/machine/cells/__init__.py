@@ -1,0 +1,1 @@
+"""The engine of classes that stores cells, in one process."""
