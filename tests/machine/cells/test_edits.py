@@ -19,6 +19,8 @@ TUPLE = "class Row(NamedTuple):\n    a: int\n    b: int\n"
 TYPED = "class Row(TypedDict):\n    a: int\n    b: NotRequired[int]\n"
 UNION = "class A(Struct, tag='a'):\n    x: int\nclass B(Struct, tag='b'):\n    x: int\n"
 PAGE = "@dataclass\nclass Page[T]:\n    items: list[T]\n"
+FLAG = "from enum import IntFlag\nclass Row(IntFlag):\n    A = 1\n    B = 2\n    ALL = 3\n"
+ENUMS = ENUM + "class Other(Enum):\n    X = 1\n    Y = 2\n"
 ADDED = "    c: int = 7\n"
 
 
@@ -61,6 +63,13 @@ EDITS = {
     "move members": edit(ENUM, ENUM.replace("    A", "    C = auto()\n    A"), "Row.B", "!Row.A would be read as C"),
     "remove an unused member": edit(ENUM, ENUM.replace("    B = auto()\n", ""), "Row.A", "<Row.A: 1>"),
     "remove a used member": edit(ENUM, ENUM.replace("B = auto()", "_missing_ = classmethod(lambda cls, _: cls.A)"), "Row.B", "!no member"),
+    "add a flag": edit(FLAG, FLAG.replace("ALL = 3", "C = 4\n    ALL = 7"), "Row.B", "<Row.B: 2>"),
+    "move a flag": edit(FLAG, FLAG.replace("B = 2", "B = 4"), "Row.B", "!would lose Row.B"),
+    "swap enums": retype("tuple[Row, Other]", "tuple[Other, Row]", "(Row.A, Other.X)", "!would be read as a", ENUMS),
+    "swap tags": edit(UNION, UNION.replace("A(", "C(").replace("B(", "A(").replace("C(", "B("), "A(1)", "!would be read as a", "A | B"),
+    "reuse a name": edit(ROW, ROW.replace("Row", "Old") + ROW, "Row(1)", "Old(a=1, b='x')", now="Old"),
+    "thaw a member": edit(FROZEN, ROW, "{Row(1)}", "!unhashable", "set[Row]"),
+    "narrow a URL": retype("pydantic.AnyUrl", "pydantic.HttpUrl", "pydantic.AnyUrl('ftp://a')", "!URL scheme"),
     "extend a tuple": edit(TUPLE, TUPLE + ADDED, "Row(1, 2)", "Row(a=1, b=2, c=7)"),
     "rename in a tuple": edit(TUPLE, TUPLE.replace("b:", "c:"), "Row(1, 2)", "Row(a=1, c=2)"),
     "reorder a tuple": edit(TUPLE, "class Row(NamedTuple):\n    b: int\n    a: int", "Row(1, 2)", "!other positions"),
@@ -153,6 +162,47 @@ def test_field_whose_rows_hold_its_latest_default_can_be_removed_and_restored():
     members.deploy(version(SHORT, "version=3"))
     members.run("self.rows[1].a = 2")
     assert repr(earlier.state.rows[1]) == "Row(a=2, b='y')"
+
+
+def test_field_that_is_added_again_is_not_dropped_by_the_class_that_retired_it():
+    members = Members(version(ROW), 1)
+    members.run("self.rows[1] = Row(1, 'old')")
+    retiring = members.deploy(version(SHORT, "version=2, retired=['Row.b']"))
+    members.erase()
+    members.deploy(version(ROW, "version=3"))
+    members.run("self.rows[2] = Row(2, 'new')")
+    assert retiring.gap == "Row.b"
+    members.master = retiring
+    members.run("self.rows[1].a = 3")
+    with pytest.raises(UnreadableError, match="no field 'b'"):
+        members.run("self.rows[2].a = 3")
+    assert repr(members.all[-1].state.rows) == "{1: Row(a=3, b='x'), 2: Row(a=2, b='new')}"
+
+
+def test_enum_of_a_restored_attribute_must_have_its_previous_values():
+    members = Members(version(ENUM), 1)
+    members.run("self.rows[1] = Row.A")
+    members.deploy(class_of(""))
+    members.run("pass")
+    with pytest.raises(ReplayError, match="other values"):
+        members.start(version("class Row(Enum):\n    B = 1\n    A = 2"))
+
+
+def test_class_that_cannot_use_the_stored_keys_does_not_start():
+    members = Members(version(FROZEN, attributes="rows: Table[Row, int] = {}"), 1)
+    members.run("self.rows[Row(1)] = 1")
+    with pytest.raises(ReplayError, match="can change"):
+        members.start(version(ROW, attributes="rows: Table[Row, int] = {}"))
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"), [("bool = True", "False"), ("list[int] = [1]", "[]")]
+)
+def test_renamed_attribute_does_not_return_to_its_initial_value(declared, value):
+    members = Members(class_of(f"old: {declared}"), 1)
+    members.run(f"self.old = {value}")
+    with pytest.raises(ReplayError, match="seems to have been renamed"):
+        members.start(class_of(f"new: {declared}"))
 
 
 def test_old_member_applies_keys_and_rows_that_it_cannot_read():

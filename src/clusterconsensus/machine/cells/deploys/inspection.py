@@ -18,7 +18,6 @@ from clusterconsensus.machine.cells.layouts.matching import corresponding_places
 from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.stored.store import ATTRIBUTES
 from clusterconsensus.machine.cells.stored.trees import unpack
-from clusterconsensus.machine.cells.values.forms import UnreadableError
 from clusterconsensus.machine.cells.values.reader import Reader
 from clusterconsensus.machine.cells.values.records import loss_of
 
@@ -39,7 +38,7 @@ def problem_of(replica: Replica) -> str:
         new_attributes(replica, version)
         if not binding.is_new:
             return ""
-        for name in filter(replica.is_stored, declaration.hints) if binding.may_fail else ():
+        for name in filter(replica.is_stored, declaration.hints):
             if reason := _Inspection(replica).problem_in(name):
                 return f"this version cannot read {declaration.name}.{name}: {reason}"
         for name in conversions(replica, version):
@@ -77,7 +76,7 @@ class _Inspection:
                 self._reader.source.cache.sweep()
                 if not self._reader.objects:
                     self._seen.clear()
-        except UnreadableError as error:
+        except (TypeError, ValueError) as error:  # also from a key's hash, or a URL's parser
             return str(error)
         return ""
 
@@ -113,10 +112,12 @@ def _renamed_attribute(replica: Replica) -> str:
     initial = initial_checksums(replica)
     removed = previous.attributes.keys() - layout.attributes.keys() - set(layout.retired)
     for old in sorted(filter(replica.is_stored, removed)):
-        if checksum_of(replica, old) == initial.get(old) or _is_empty(replica, old):
+        if checksum_of(replica, old) == initial.get(old):
             continue
         for new in layout.attributes:
-            if not replica.is_stored(new) and could_hold(previous, old, layout, new):
+            if replica.is_stored(new) or _has_no_more(replica, old, replica.initial[new]):
+                continue
+            if could_hold(previous, old, layout, new):
                 return (
                     f"{replica.declaration.name}.{old} seems to have been renamed to {new!r}, "
                     "which would start without its data: keep both and move the data, or discard "
@@ -125,8 +126,9 @@ def _renamed_attribute(replica: Replica) -> str:
     return ""
 
 
-def _is_empty(replica: Replica, name: str) -> bool:
+def _has_no_more(replica: Replica, name: str, initial: Any) -> bool:
+    """Return whether an attribute and an initial value are equal scalars, or both empty."""
     if replica.has_rows(name):
-        return not replica.store[name].cells
+        return not (replica.store[name].cells or initial)
     tree = unpack(replica.store[ATTRIBUTES][name])
-    return tree[1] == [] if type(tree) is list and len(tree) > 1 else not tree
+    return bool(tree[1:2] == [[]] and not initial if type(tree) is list else tree == initial)

@@ -12,6 +12,7 @@ from clusterconsensus.machine.cells.layouts.matching import (
     add_layout,
     moved_code,
     narrowed_places,
+    swapped_name,
     versions_of,
 )
 from clusterconsensus.machine.cells.stored.trees import FIRST_CLASS_TAG, pack
@@ -59,12 +60,16 @@ class Binding:
         if self.is_new:
             add_layout(catalog, layout, self._is_retired)
         self._own = own = catalog.layouts[number]
+        self._newest_tag = max(
+            (tag for each in catalog.layouts[: number + 1] for tag in each.tags), default=0
+        )
+        """A later shape with a retired field has added it again, so its data is not retired."""
         self._numbers = {catalog.shape(tag).lineage: n for n, tag in enumerate(own.tags)}
         """By lineage, the number of this layout's class."""
         self.narrowed = narrowed_places(catalog, own) if self.is_new else set()
         self._conflicts = self._find_conflicts()
         self.conflict = next(iter(self._conflicts.values()), "")
-        """Why this class would misread an enum or a named tuple, so that it must run no call."""
+        """Why this class would take one name for another, so that it must run no call."""
 
         own_forms = {tag: self._own_form(n, tag) for n, tag in enumerate(own.tags)}
         by_type = dict(zip(description.classes, own_forms.values(), strict=True))
@@ -81,15 +86,19 @@ class Binding:
         return retires(self._description.layout.retired, self._description.classes[number], field)
 
     def _find_conflicts(self) -> dict[int, str]:
-        """Return the result of ``moved_code`` for each lineage that has one."""
+        """Return why this class would misread a lineage, for each one that it would."""
+        catalog, own = self._catalog, self._own.layout
         conflicts = {}
-        for logged in self._rivals:
+        unseen = set(self._numbers) if self.is_new else set()  # a removed attribute keeps its data
+        others = [each for each in catalog.newest_first() if each is not self._own]
+        for logged in [*self._rivals, *others]:
+            compared = self._numbers if logged in self._rivals else unseen
             for old, tag in zip(logged.layout.classes, logged.tags, strict=True):
-                lineage = self._catalog.shape(tag).lineage
-                if lineage in self._numbers and (
-                    text := moved_code(old, self._own.layout.classes[self._numbers[lineage]])
-                ):
-                    conflicts[lineage] = text
+                if (lineage := catalog.shape(tag).lineage) in compared:
+                    unseen.discard(lineage)
+                    new = own.classes[self._numbers[lineage]]
+                    if text := swapped_name(logged.layout, old, own, new) or moved_code(old, new):
+                        conflicts[lineage] = text
         return conflicts
 
     def _own_form(self, number: int, tag: int) -> Form:
@@ -135,7 +144,7 @@ class Binding:
         for old, old_tag in reversed(versions):
             for key, name in zip(self._catalog.shape(old_tag).fields, old.fields, strict=True):
                 names[key] = name
-                if (
+                if tag <= self._newest_tag and (
                     self._is_retired(number, name)
                     or f"{old.name}.{name}" in self._own.layout.retired
                 ):
@@ -158,39 +167,18 @@ class Binding:
         return all(reading(self, tag) == reading(other, tag) for tag in other.stored_tags)
 
     @property
-    def may_fail(self) -> bool:
-        """Whether the layouts alone cannot prove that this class reads all data."""
-        shapes = (self._catalog.shape(tag) for tag in self.stored_tags)
-        return bool(
-            self.narrowed
-            or any(shape.lineage not in self._numbers for shape in shapes)
-            or not all(each.is_addition for each in self.conversions.values())
-            or self._lacking_name(with_retired=True)
-            or any(
-                not {*self._own.layout.classes[number].room}.issuperset(old.room)
-                for lineage, number in self._numbers.items()
-                for old, _ in versions_of(self._catalog, lineage)
-            )
-        )
-
-    @property
     def gap(self) -> str:
         """A part that a later layout has added, and that this class lacks; or ""."""
-        return "" if self.is_new else self._lacking_name(with_retired=False)
-
-    def _lacking_name(self, *, with_retired: bool) -> str:
         own = self._own.layout
-        for logged in self._rivals:
-            for name in sorted(logged.layout.attributes.keys() - own.attributes.keys()):
-                if with_retired or name not in own.retired:
-                    return name
+        for logged in () if self.is_new else self._rivals:
+            if added := logged.layout.attributes.keys() - own.attributes.keys():
+                return min(added)
             for other, tag in zip(logged.layout.classes, logged.tags, strict=True):
                 number = self._numbers.get(self._catalog.shape(tag).lineage)
                 if number is None:
                     return other.name
                 codes = own.classes[number].codes
                 for name, code in other.codes.items():
-                    is_known = code in codes.values() or (other.family != "enum" and name in codes)
-                    if not is_known and (with_retired or not self._is_retired(number, name)):
+                    if code not in codes.values() and (other.family == "enum" or name not in codes):
                         return f"{other.name}.{name}"
         return ""

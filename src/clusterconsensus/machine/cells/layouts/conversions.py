@@ -59,10 +59,6 @@ class Conversion:
             if stored.fills[each] != own.fills.get(each)
         ]
         self._certain_loss = self._loss_of(min(lost_fills)) if lost_fills else ""
-        self.is_addition = not (
-            removed & set(stored.fields) or lost_fills or None in self.fills.values()
-        )
-        """Whether every stored record can be read, and nothing is left out."""
 
     @property
     def form(self) -> Form:

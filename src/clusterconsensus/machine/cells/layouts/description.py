@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
-from enum import Enum
+from enum import Enum, Flag
 from functools import cached_property, partial
 from pathlib import Path, PurePath
 from typing import Any, Literal, get_args, get_type_hints
@@ -216,7 +216,8 @@ def _class_layout(cls: Any) -> ClassLayout:
     name = cls.__name__
     if issubclass(cls, Enum):
         members = cls.__members__.values()  # unlike the class, these include named combinations
-        return ClassLayout(name, "enum", {each.name: repr(each.value) for each in members})
+        codes = {each.name: repr(each.value) for each in members}
+        return ClassLayout(name, "enum", codes, is_flag=issubclass(cls, Flag))
     if is_named_tuple(cls):
         return ClassLayout(name, "tuple", {each: str(n) for n, each in enumerate(cls._fields)})
     if not is_record(cls):

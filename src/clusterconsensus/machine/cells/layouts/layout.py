@@ -45,6 +45,7 @@ class ClassLayout(Struct, array_like=True):
     has_identity: bool = False
     room: list[str] = []
     """Where an instance can keep data apart from its fields: its other slots, dict and extras."""
+    is_flag: bool = False
 
     @property
     def fields(self) -> list[str]:

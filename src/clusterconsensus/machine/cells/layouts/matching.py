@@ -237,11 +237,26 @@ def could_hold(old: Layout, old_name: str, new: Layout, new_name: str) -> bool:
     return True
 
 
+def swapped_name(before: Layout, old: ClassLayout, after: Layout, new: ClassLayout) -> str:
+    """Return why a class that continues another seems not to be a renamed one, or ""."""
+    names = {old.name, new.name}
+    layouts = (before, after)
+    if len(names) == 1 or not all(names <= {cls.name for cls in each.classes} for each in layouts):
+        return ""
+    return (
+        f"a stored {old.name} would be read as a {new.name}: give both classes their previous "
+        "places and tags, or add a new field or attribute and move the data"
+    )
+
+
 def moved_code(old: ClassLayout, new: ClassLayout) -> str:
     """Return why a class would read a stored member or position as another name, or ""."""
     names = {code: name for name, code in new.codes.items()}
     for name, code in old.codes.items() if new.family in ("enum", "tuple") else ():
         reader = names.get(code, name)
+        is_bit = new.is_flag and code.isdigit() and int(code).bit_count() == 1
+        if is_bit and code not in names and name in new.codes:  # an IntFlag accepts unnamed bits
+            return f"stored flags would lose {new.name}.{name}: give it its previous value, {code}"
         if reader != name and (name in new.codes or reader in old.codes):
             what = "values" if new.family == "enum" else "positions"
             return (
