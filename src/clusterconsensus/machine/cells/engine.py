@@ -93,9 +93,14 @@ class Engine:
                 return Execution(UnreadableError(conflict), b"")
             batches = self._take_over(context.version or 1)
             attempts = Attempts()
-            while (execution := self._attempt(change, context, attempts)) is None:
-                attempts.begin_next()
-                rewind(context, NO_DRAWS)
+            try:
+                while (execution := self._attempt(change, context, attempts)) is None:
+                    attempts.begin_next()
+                    rewind(context, NO_DRAWS)
+            except BaseException as error:  # such as SystemExit; the batches must still be logged
+                failure = StateFailedError(f"{self._declaration.name} has raised {error!r:.80}")
+                failure.__cause__ = error
+                execution = Execution(failure, b"")
             execution.writes = _joined([*batches, execution.writes])
             return execution
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from clusterconsensus.machine.cells.indexing.tables import stored_key
+from clusterconsensus.machine.cells.stored.sections import stored_key
 from clusterconsensus.machine.indexes.definition import BROKEN, LEFT_OUT
 from clusterconsensus.machine.indexes.entries import Entries
 from clusterconsensus.machine.indexes.equal_keys import is_ambiguous

@@ -1,6 +1,6 @@
 """The indexes of one table."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import batched
 from typing import Any
 
@@ -39,24 +39,3 @@ class TableIndex(dict[str, Entries]):
                     self.filed[name].update(zip(keys, found, strict=True))
         for entries in self.values():
             entries.finish()
-
-
-class _Probe:
-    def __init__(self, key: Any) -> None:
-        self.key = key
-
-    def __hash__(self) -> int:
-        return hash(self.key)
-
-    def __eq__(self, stored: object) -> bool:
-        is_equal = bool(stored == self.key)
-        if is_equal:
-            self.key = stored
-        return is_equal
-
-
-def stored_key(table: Mapping[Any, Any], key: Any) -> Any:
-    """Return the key that a dict holds for an equal one, such as 1 for 1.0, or else that one."""
-    probe = _Probe(key)
-    table.get(probe)
-    return probe.key

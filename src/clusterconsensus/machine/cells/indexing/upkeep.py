@@ -5,8 +5,8 @@ from typing import Any, NamedTuple
 
 from clusterconsensus.errors import Refusal
 from clusterconsensus.machine.cells.indexing.rules import enforce, enforce_replacement
-from clusterconsensus.machine.cells.indexing.tables import TableIndex, stored_key
-from clusterconsensus.machine.cells.stored.sections import SEAL_BYTES, Section
+from clusterconsensus.machine.cells.indexing.tables import TableIndex
+from clusterconsensus.machine.cells.stored.sections import SEAL_BYTES, Section, stored_key
 from clusterconsensus.machine.cells.stored.store import CONSTANTS, OBJECTS, Changes, Store
 from clusterconsensus.machine.cells.values.constants import Constants
 from clusterconsensus.machine.cells.values.forms import UnreadableError

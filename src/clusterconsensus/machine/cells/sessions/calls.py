@@ -174,7 +174,7 @@ class Call(ABC):
                 return function(*args, **named)
         try:
             return function(*args, **named)
-        except Exception:
+        except BaseException:
             attempts.failed.add(number)
             raise
 

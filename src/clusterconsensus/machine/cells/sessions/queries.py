@@ -8,6 +8,7 @@ from clusterconsensus.codec.kinds import MUTABLE_CONTAINERS
 from clusterconsensus.machine.cells.sessions.cache import Cache
 from clusterconsensus.machine.cells.sessions.reads import Read, changed_outside_call
 from clusterconsensus.machine.cells.sessions.replica import Replica
+from clusterconsensus.machine.cells.sessions.results import detach
 from clusterconsensus.machine.cells.sessions.views import StoredRows, kept_too_long
 from clusterconsensus.machine.cells.stored.store import ATTRIBUTES, Changes
 from clusterconsensus.util.clock import steady_seconds
@@ -168,7 +169,8 @@ class Queries:
             query = _Query(self._replica, self._cache, is_due=is_due, is_repeated=is_repeated)
             try:
                 result = finish(function(query.machine), query.machine)
-            except BaseException:
+            except BaseException as error:
+                detach(error)
                 if self._end(query, key):
                     raise
             else:

@@ -30,6 +30,7 @@ class Caller(Protocol):
     """What a view needs of its call."""
 
     is_open: bool
+    savepoints: list[Any]
     undo_steps: list[tuple[Any, ...]] | None
     """While a savepoint is active, the functions that undo changes, each with its arguments."""
 
@@ -76,7 +77,10 @@ def _with_rows(part: Any, keys: Iterator[Any], row_of: Callable[[Any], Any]) -> 
 class WorkingTable(_View):
     """A call's view. It loads the rows that the call uses, and notes all changes in a draft."""
 
-    __slots__ = ("_caller", "_first_draft", "_fronts", "_key_changes", "deletions", "draft")
+    __slots__ = (
+        *("_caller", "_first_draft", "_fronts", "_key_changes", "_order_saved_for"),
+        *("deletions", "draft"),
+    )
 
     def __init__(self, name: str, caller: Caller, rows: StoredRows, empty: dict[Any, Any]) -> None:
         self._name = name
@@ -90,6 +94,8 @@ class WorkingTable(_View):
         self._key_changes = 0
         self._fronts: dict[Order, Iterator[Any]] = {}
         """For each direction, an iterator that has passed the deleted keys at that end."""
+        self._order_saved_for: tuple[object, Draft] | None = None
+        """The latest savepoint that got a copy of a draft's added keys, and that draft."""
 
     @property
     def is_cleared(self) -> bool:
@@ -142,10 +148,14 @@ class WorkingTable(_View):
         draft = self.draft
         if (steps := self._caller.undo_steps) is not None:
             steps.append((self._restore_row, key, draft.rows.get(key, _ABSENT)))
-            if key in draft.added:  # it must return to its position
-                undo: tuple[Any, ...] = (setattr, draft, "added", draft.added.copy())
-            else:
+            undo: tuple[Any, ...]
+            if key not in draft.added:
                 undo = (draft.gone.remove, key)
+            elif self._order_saved_for == (self._caller.savepoints[-1], draft):
+                undo = (self._drop_added, key)  # an earlier step restores all added keys
+            else:  # it must return to its position
+                self._order_saved_for = self._caller.savepoints[-1], draft
+                undo = (setattr, draft, "added", draft.added.copy())
             steps.append((self._restore_keys, self._key_changes, *undo))
         if draft.added.pop(key, _ABSENT) is _ABSENT:
             draft.gone.add(key)
@@ -174,7 +184,7 @@ class WorkingTable(_View):
         self.draft.touched.append(key)
 
     def _drop_added(self, key: Any) -> None:
-        del self.draft.added[key]
+        self.draft.added.pop(key, None)
 
     def _restore_keys(self, key_changes: int, undo: Callable[..., object], *arguments: Any) -> None:
         undo(*arguments)

@@ -48,10 +48,10 @@ def encode_batch(
     cells: dict[str, list[Any]] = {}
     for name, each in writes.items():
         section = store[name]
-        pairs: list[Any] = [(section.tree_of(key, keys), None) for key in each.deleted]
+        pairs: list[Any] = [(section.tree_of_equal(key, keys), None) for key in each.deleted]
         pairs += [
             (
-                section.tree_of(key, keys),
+                section.tree_of_equal(key, keys),
                 cell if len(cell) < MIN_BYTES else _shortest(section[key], cell),
             )
             for key, cell in each.updated.items()

@@ -5,7 +5,8 @@ that names a class of the application could be decoded differently by another ve
 stored bytes, its *spelling*, are kept beside it.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import repeat
 from typing import Any, Protocol
@@ -68,6 +69,11 @@ class Section:
     def tree_of(self, key: Any, keys: Keys) -> Tree:
         """Return the tree by which all members find a stored key."""
         return unpack(self.spellings[key]) if key in self.spellings else keys.key_tree(key)
+
+    def tree_of_equal(self, key: Any, keys: Keys) -> Tree:
+        """Like ``tree_of``, for a key that may only equal the stored one, as an enum's member."""
+        is_exact = type(key) in (str, int) or key in self.spellings
+        return self.tree_of(key if is_exact else stored_key(self.cells, key), keys)
 
     def resolve(
         self, trees: Sequence[Tree], are_kept: Iterable[object], keys: Keys
@@ -156,3 +162,25 @@ class Section:
         made._by_spelling = self._by_spelling.copy()
         made.opaque = self.opaque.copy()
         return made
+
+
+class _Probe:
+    def __init__(self, key: Any) -> None:
+        self.key = key
+
+    def __hash__(self) -> int:
+        return hash(self.key)
+
+    def __eq__(self, stored: object) -> bool:
+        is_equal = bool(stored == self.key)
+        if is_equal:
+            self.key = stored
+        return is_equal
+
+
+def stored_key(table: Mapping[Any, Any], key: Any) -> Any:
+    """Return the key that a dict holds for an equal one, such as 1 for 1.0, or else that one."""
+    probe = _Probe(key)
+    with suppress(Exception):  # a key's own ``__eq__`` may expect its own class
+        table.get(probe)
+    return probe.key

@@ -165,6 +165,18 @@ def _from_parts(tag: int, cls: Any, *names: str) -> Form:
     )
 
 
+def _viewed_bytes(view: memoryview) -> bytes:
+    if (view.format, view.ndim) != ("B", 1):
+        raise UnstorableError("a memoryview must show plain bytes: store its tolist() instead")
+    return bytes(view)
+
+
+def _zone_name(zone: ZoneInfo) -> str:
+    if not zone.key:
+        raise UnstorableError("a ZoneInfo from a file has no name: use ZoneInfo(name) instead")
+    return zone.key
+
+
 def _zone_tree(value: Any) -> Tree:
     """Return the zone of a time. That of another library becomes its present offset."""
     zone = value.tzinfo
@@ -230,8 +242,8 @@ _DEFINITIONS: list[Any] = [
     (msgspec.UnsetType, _scalar, lambda _: None, lambda _: msgspec.UNSET),
     (msgspec.Raw, _scalar, bytes),
     (msgspec.msgpack.Ext, _from_parts, "code", "data"),
-    (memoryview, _scalar, bytes),
-    (ZoneInfo, _scalar),
+    (memoryview, _scalar, _viewed_bytes),
+    (ZoneInfo, _scalar, _zone_name),
     (timezone, _scalar, lambda zone: _zone_tree(time(tzinfo=zone)), _zone),
 ]
 

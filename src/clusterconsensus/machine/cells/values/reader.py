@@ -1,11 +1,12 @@
 """Makes new objects from cells. **With a cell, a reader loads all that the cell reaches.**"""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from clusterconsensus.machine.cells.stored.trees import (
     CONSTANT,
+    FIRST_CLASS_TAG,
     HOLDER,
     OBJECT,
     ROWS,
@@ -42,8 +43,8 @@ class Reader:
     """Decodes cells, and each shared object once. Its attributes are described in ``Reading``."""
 
     __slots__ = (
-        *("_failures", "_has_skipped_keys", "_skips_keys", "builders", "is_converted"),
-        *("lanes", "loss", "objects", "source"),
+        *("_failures", "_has_skipped_keys", "_link_count", "_skips_keys", "builders"),
+        *("is_converted", "lanes", "loss", "objects", "source"),
     )
 
     def __init__(self, source: Source) -> None:
@@ -57,6 +58,7 @@ class Reader:
         self._failures: dict[int, str] = {}
         """Why each of some other objects cannot be read."""
         self._skips_keys = self._has_skipped_keys = False
+        self._link_count = 0
 
     def read(self, cell: bytes) -> Any:
         """Return a new value for a cell, or raise ``UnreadableError``."""
@@ -133,14 +135,17 @@ class Reader:
         """Return the shared object of a link."""
         if tree[1] not in self.objects:
             raise UnreadableError(self._failures[tree[1]])
+        self._link_count += 1
         return self.objects[tree[1]]
 
     def keys(self, lane: Lane) -> list[Any]:
         """Return the items of a lane that will be hashed, unless they may be unfinished."""
-        if self._skips_keys and (type(lane) is dict or list in map(type, lane)):
+        link_count = self._link_count
+        items = self.lane(lane)
+        if self._skips_keys and self._link_count != link_count:
             self._has_skipped_keys = True
             return []
-        return self.lane(lane)
+        return items
 
     def refill(self, numbers: Iterable[int]) -> None:
         """Give some loaded objects the present content of their cells, in place."""
@@ -150,15 +155,16 @@ class Reader:
         """Allocate all objects that some reach, and then fill them, the parts before their holders.
 
         In a cycle, a holder must be filled before its part is. A set could not hash that part. So
-        the sets and keys of a cycle are left out at first, and all is filled a second time.
+        the sets and keys that link an object are left out at first, and all is filled again.
         """
         trees, has_cycle = self._allocate(numbers, set(numbers) if are_loaded else set())
         try:
             self._skips_keys, self._has_skipped_keys = has_cycle or are_loaded, False
-            self._fill(trees, are_empty=not are_loaded, may_fail=not self._skips_keys)
+            self._fill(trees, trees if are_loaded else (), may_fail=not self._skips_keys)
             self._skips_keys = False
-            if self._has_skipped_keys:
-                self._fill(trees, are_empty=False, may_fail=False)
+            if self._has_skipped_keys:  # a record keeps its fields meanwhile, for its hash
+                containers = {number for number in trees if trees[number][0] < FIRST_CLASS_TAG}
+                self._fill(trees, containers, may_fail=False)
         except BaseException:
             self._skips_keys = False
             for number in trees:
@@ -192,14 +198,16 @@ class Reader:
                 self._failures[number] = "a shared object has a class that this version lacks"
         return finished, has_cycle
 
-    def _fill(self, trees: dict[int, Tree], *, are_empty: bool, may_fail: bool) -> None:
-        """With ``may_fail``, an unreadable object fails only its holders, since a retired field
-        may hold it."""
+    def _fill(self, trees: dict[int, Tree], stale: Container[int], *, may_fail: bool) -> None:
+        """Fill some objects. Each ``stale`` one is emptied first.
+
+        With ``may_fail``, an unreadable one fails only its holders, as a retired field may hold it.
+        """
         for number, tree in trees.items():
             form = self.source.forms.by_tag[tree[0]]
             made = self.objects.get(number)
             try:
-                if form.empty and not are_empty:
+                if form.empty and number in stale:
                     form.empty(made)
                 form.build(tree, self, made)
             except UnreadableError as error:

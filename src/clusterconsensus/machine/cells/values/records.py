@@ -5,9 +5,11 @@ Its tree is ``[tag, *fields]``. For a model, a mask of its unset fields precedes
 """
 
 from collections.abc import Sequence
-from typing import Any
+from functools import partial
+from typing import Any, NoReturn
 
 from clusterconsensus.machine.cells.stored.trees import MISSING, Tree
+from clusterconsensus.machine.cells.values.built_ins import BUILT_INS
 from clusterconsensus.machine.cells.values.forms import (
     Form,
     Reading,
@@ -47,7 +49,7 @@ def record_form(tag: int, kind: RecordClass) -> Form:
         ]
         if is_regular:
             return tree
-        if kind.is_tuple:
+        if not all(map(kind.accepts, parts)):
             raise UnstorableError(f"a {kind.cls.__name__} must have nothing but its fields")
         return [*tree, {name: writer.tree(part) for name, part in parts.items()}]
 
@@ -59,10 +61,17 @@ def record_form(tag: int, kind: RecordClass) -> Form:
     functions: tuple[Any, Any] = (flatten, build)
     if kind.is_tuple:
         functions = tuple_shortcuts(tag, kind, flatten)
+    elif base := next(filter(BUILT_INS.__contains__, kind.cls.__mro__), None):
+        functions = (partial(_refuse_subclass, base), build)
     elif kind.is_simple:
         functions = generated_shortcuts(tag, kind, flatten, build)
     role = Role.OBJECT if kind.has_identity else Role.VALUE
     return Form(role, *functions, lambda _: kind.allocate(), kind.empty)
+
+
+def _refuse_subclass(base: type, record: Any, writer: Writing) -> NoReturn:
+    name = type(record).__name__
+    raise UnstorableError(f"a {name} is also a {base.__name__}: keep that in a field instead")
 
 
 def assemble_stored(

@@ -224,6 +224,8 @@ class Writer(PlainWriter):
         if kept and _can_grow(kept[-1], len(container) - sum(len(own) for *_, own in kept[:-1])):
             kept.pop()
         others = container.difference(*[own for *_, own in kept])
+        if len(others) + sum(len(own) for *_, own in kept) != len(container):
+            kept, others = [], container  # they are the chunks of a list that repeats an item
         return self._lane_of([*[name for _, name, _ in kept], *self._segments(others, None)])
 
     def _segments(self, items: Collection[Any], known: dict[int, Tree] | None) -> list[Any]:
