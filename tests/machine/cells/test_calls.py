@@ -321,3 +321,28 @@ def test_direct_call_of_an_outbox_discards_a_refused_item(module):
     with pytest.raises(Refusal):
         app.charged("a", 1, "refused")
     assert vars(app) == vars(module.App())
+
+
+@pytest.mark.parametrize("is_direct", [False, True])
+@pytest.mark.parametrize(
+    ("code", "message"),
+    [("del self.count", "must not be deleted"), ("self.one = self.other", "cannot share")],
+)
+def test_attribute_cannot_be_deleted_nor_a_table_shared(code, message, is_direct):
+    cls = class_of(
+        "count: int = 0\none: Table[str, int] = {}\nother: Table[str, int] = OrderedDict()"
+    )
+    with pytest.raises(TypeError, match=message):
+        (cls() if is_direct else Members(cls)).run(code)
+
+
+def test_direct_call_can_return_an_iterator_over_a_table():
+    app = class_of("rows: Table[int, int] = {1: 2}")()
+    assert list(app.run("result = (each for each in self.rows.values())")) == [2]
+
+
+def test_direct_call_that_uses_a_large_list_of_records_warns():
+    app = class_of("rows: list[Row] = []", "@dataclass\nclass Row:\n    a: int")()
+    app.run("self.rows = [Row(n) for n in range(6000)]")
+    with pytest.warns(UserWarning, match="App.run is slow, because .*rows"):
+        app.run("self.rows[0].a = 1")

@@ -362,3 +362,32 @@ def test_retired_field_may_hold_shared_objects_of_a_deleted_class():
     assert members.run("result = repr(self.rows)") == "{1: Row(a=1), 2: Row(a=2)}"
     members.erase()
     assert members.master.replica.store["&"].cells == {}
+
+
+def test_renamed_attribute_with_a_constant_is_not_taken_for_empty():
+    members = Members(class_of("old: list[int] = []"), 1)
+    members.run("self.old = list(range(500))")
+    with pytest.raises(ReplayError, match="seems to have been renamed"):
+        members.start(class_of("new: list[int] = []"))
+
+
+def test_call_that_only_reads_an_integer_in_a_new_float_attribute_does_not_round_it():
+    members = Members(class_of("total: int = 0"), 1)
+    members.run("self.total = 2**60 + 1")
+    members.deploy(class_of("total: float = 0.0"))
+    members.run("self.total")
+    assert members.run("result = self.total") == 2**60 + 1
+
+
+def test_constant_that_a_call_moves_into_an_erased_row_loses_its_retired_field(monkeypatch):
+    monkeypatch.setattr("clusterconsensus.machine.cells.deploys.erasure.BATCH_ROWS", 1)
+    attributes = "rows: Table[int, list[Row]] = {}"
+    members = Members(class_of(attributes, FROZEN), 1)
+    members.run("self.rows.update({0: [], 1: [Row(1, 'secret' * 100)] * 100})")
+    short = SHORT.replace("dataclass", "dataclass(frozen=True)")
+    engine = members.deploy(class_of(attributes, short, "retired=['Row.b']"))
+    for _ in range(2):
+        members.spread(engine.erase_retired(1, ["Row.b"]))
+    members.run("self.rows[0] = self.rows.pop(1)")
+    members.erase()
+    assert b"secret" not in b"".join(engine.snapshot())

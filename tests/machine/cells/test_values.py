@@ -8,6 +8,8 @@ import pytest
 
 from clusterconsensus import Machine, SettingsError, Table
 from clusterconsensus.machine.cells.engine import Engine
+from clusterconsensus.machine.cells.stored.trees import FIRST_CLASS_TAG
+from clusterconsensus.machine.cells.values.built_ins import BUILT_INS
 from tests.machine.cells.kit import Members, check_invariants, class_of, copy_of
 from tests.machine.declared_types import declared, random_form, shown, single_forms, wreck
 from tests.support.searches import how_many
@@ -281,3 +283,7 @@ def test_change_of_a_container_without_an_annotation_fails_and_is_undone():
     with pytest.raises(TypeError, match=r"App\.orders was changed, but is not part of the state"):
         members.run("self.orders.append(1)")
     assert members.run("result = self.orders") == []
+
+
+def test_tags_of_built_in_types_precede_those_of_classes():
+    assert max(tag for tag, _ in BUILT_INS.values()) < FIRST_CLASS_TAG

@@ -11,7 +11,7 @@ from clusterconsensus.codec import MsgpackCodec, result_encoder
 from clusterconsensus.errors import Refusal, ReplayError, SettingsError, StateFailedError
 from clusterconsensus.machine import base
 from clusterconsensus.machine.base import Machine
-from clusterconsensus.machine.cells.deploys.erasure import erase, is_erased
+from clusterconsensus.machine.cells.deploys.erasure import erase
 from clusterconsensus.machine.cells.deploys.inspection import problem_of
 from clusterconsensus.machine.cells.deploys.takeover import take_over
 from clusterconsensus.machine.cells.layouts.description import Description
@@ -122,7 +122,7 @@ class Engine:
                 return Execution(error, b"")
         try:
             self._commit(batch, version)
-        except (Refusal, TypeError) as error:  # the writes break an index
+        except (Refusal, TypeError) as error:  # only an index raises, before any cell changes
             outcome, is_undone = error, True
         if not is_undone:
             return Execution(outcome, batch, transaction.settled)
@@ -182,7 +182,8 @@ class Engine:
                 self._commit(batch)
                 batches.append(batch)
             self._ready_version = version
-            self._initial.update(base.attributes_of(type(self.state)).initial)  # frees the others
+            # The machine's own initial values are stored now, and may be large.
+            self._initial.update(base.attributes_of(type(self.state)).initial)
         return batches
 
     def erase_retired(self, version: int, retired_by_all: Collection[str]) -> bytes | None:
@@ -199,12 +200,13 @@ class Engine:
                 return None
             if batches := self._take_over(version):
                 return _joined(batches)
-            if is_erased(self.replica):
+            if self.replica.is_erased:
+                self._erasure = None
                 return None
             erasure, self._erasure = self._erasure or erase(self.replica, version), None
             batch = next(erasure)
             self._commit(batch)
-            self._erasure = None if is_erased(self.replica) else erasure
+            self._erasure = erasure
             return _joined([batch])
 
     # -- writes
@@ -213,7 +215,7 @@ class Engine:
         """Apply the writes of a call that another member has run.
 
         Raises:
-            DivergedError: they were made for other cells than this member has.
+            DivergedError: a delta or a deletion does not fit this member's cells.
         """
         if writes:
             with self.lock:

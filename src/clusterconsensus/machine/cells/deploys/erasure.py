@@ -5,22 +5,18 @@ from functools import partial
 from itertools import batched, islice
 from typing import Any
 
-from clusterconsensus.machine.cells.deploys.takeover import ERASED_KEY, catalog_batch, rewrite
+from clusterconsensus.machine.cells.deploys.takeover import catalog_batch, rewrite
 from clusterconsensus.machine.cells.layouts.binding import retires
+from clusterconsensus.machine.cells.layouts.catalog import ERASED_KEY
 from clusterconsensus.machine.cells.layouts.conformity import typed_dicts_in
 from clusterconsensus.machine.cells.layouts.layout import VALUE
 from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.sessions.transaction import Transaction
 from clusterconsensus.machine.cells.stored.batches import SectionWrites, encode_batch
-from clusterconsensus.machine.cells.stored.store import ATTRIBUTES, CATALOG
+from clusterconsensus.machine.cells.stored.store import ATTRIBUTES
 from clusterconsensus.machine.cells.stored.trees import pack
 
 BATCH_ROWS = 1000
-
-
-def is_erased(replica: Replica) -> bool:
-    """Return whether the store has nothing that its latest layout retires."""
-    return not replica.description.layout.retired or ERASED_KEY in replica.store[CATALOG].cells
 
 
 def erase(replica: Replica, version: int) -> Iterator[bytes]:

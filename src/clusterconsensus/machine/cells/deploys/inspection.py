@@ -17,7 +17,7 @@ from clusterconsensus.machine.cells.layouts.layout import KEY, TYPED_DICT, VALUE
 from clusterconsensus.machine.cells.layouts.matching import corresponding_places, could_hold
 from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.stored.store import ATTRIBUTES
-from clusterconsensus.machine.cells.stored.trees import unpack
+from clusterconsensus.machine.cells.stored.trees import HAS_LINKS, unpack
 from clusterconsensus.machine.cells.values.reader import Reader
 from clusterconsensus.machine.cells.values.records import loss_of
 
@@ -130,5 +130,8 @@ def _has_no_more(replica: Replica, name: str, initial: Any) -> bool:
     """Return whether an attribute and an initial value are equal scalars, or both empty."""
     if replica.has_rows(name):
         return not (replica.store[name].cells or initial)
-    tree = unpack(replica.store[ATTRIBUTES][name])
+    cell = replica.store[ATTRIBUTES][name]
+    if cell.startswith(HAS_LINKS):
+        return False
+    tree = unpack(cell)
     return bool(tree[1:2] == [[]] and not initial if type(tree) is list else tree == initial)

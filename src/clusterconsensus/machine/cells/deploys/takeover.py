@@ -5,7 +5,7 @@ from contextlib import closing, suppress
 from operator import methodcaller
 
 from clusterconsensus.feature_levels import FEATURE_LEVEL
-from clusterconsensus.machine.cells.layouts.catalog import CATALOG_KEY
+from clusterconsensus.machine.cells.layouts.catalog import CATALOG_KEY, ERASED_KEY
 from clusterconsensus.machine.cells.sessions.calls import Attempts
 from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.sessions.transaction import Transaction
@@ -17,8 +17,6 @@ from clusterconsensus.util.checksum import crc32
 
 INITIAL_KEY = "initial"
 """In the catalog's section: for each attribute, a checksum of the data with which it began."""
-ERASED_KEY = "erased"
-"""In the catalog's section: present if the latest layout has erased all that it retires."""
 
 
 def rewrite(replica: Replica, version: int, use: Callable[[Transaction], object]) -> bytes:

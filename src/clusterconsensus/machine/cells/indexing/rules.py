@@ -25,7 +25,7 @@ def enforce(
             raise definition.error_for(key, row_of(key))
     if entries.forms is not earlier and (conflict := entries.forms.conflict(earlier)):
         raise TypeError(f"the index {definition.name} cannot order its rows: {conflict}")
-    for key, entry in moved.items() if entries.duplicates and definition.key else ():
+    for key, entry in moved.items() if entries.duplicates else ():
         if entry != LEFT_OUT and entries.is_duplicate(entry, key) and definition.key:
             value = definition.key(row_of(key))
             raise Refusal(f"the unique index {definition.name} already has the key {value!r:.80}")

@@ -14,6 +14,8 @@ from msgspec import Struct
 from clusterconsensus.machine.cells.layouts.layout import Layout
 from clusterconsensus.machine.cells.stored.trees import FIRST_CLASS_TAG
 
+ERASED_KEY = "erased"
+"""In the catalog's section: present if the latest layout has erased all that it retires."""
 CATALOG_KEY = "layouts"
 """The key of the catalog's cell in its section."""
 

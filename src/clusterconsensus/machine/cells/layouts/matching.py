@@ -111,7 +111,7 @@ def _class_pairs(old: Layout, new: Layout) -> list[tuple[int, int]]:
     return by_place + by_name
 
 
-def add_layout(catalog: Catalog, layout: Layout, is_retired: IsRetired) -> LoggedLayout:
+def add_layout(catalog: Catalog, layout: Layout, is_retired: IsRetired) -> None:
     """Add a layout, and a shape for each of its classes that has none yet."""
     lineages: dict[int, int] = {}
     for logged in catalog.newest_first():
@@ -124,7 +124,6 @@ def add_layout(catalog: Catalog, layout: Layout, is_retired: IsRetired) -> Logge
         lineage = lineages.get(number, len(catalog.shapes))  # it is named after its first shape
         tags.append(_tag_of(catalog, lineage, described, partial(is_retired, number)))
     catalog.layouts.append(LoggedLayout(layout, tags))
-    return catalog.layouts[-1]
 
 
 def versions_of(catalog: Catalog, lineage: int) -> Iterator[tuple[ClassLayout, int]]:

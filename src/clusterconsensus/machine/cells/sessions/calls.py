@@ -143,13 +143,15 @@ class Call(ABC):
             if name not in declaration.hints:
                 raise TypeError(f"{declaration.name}.{name} is not annotated in the class")
             is_view = type(value) in WORKING_TABLES
-            if name not in self.tables or not (is_view or type(value) in VIEWED):
-                is_number = name in declaration.numbers and isinstance(value, int)
-                values[name] = declaration.numbers[name](value) if is_number else value
-            elif is_view and value is opened.get(name):
-                views[name] = value
-            elif sum(value is each for each in self.scope.values()) > 1:
+            is_assigned = name not in opened or value is not opened[name]
+            if name in self.tables and is_assigned and self._is_in_two_attributes(value):
                 raise shared_table(name)
+            if name not in self.tables or not (is_view or type(value) in VIEWED):
+                # As the manual says, an attribute of the type ``float`` converts an integer.
+                is_number = is_assigned and name in declaration.numbers and isinstance(value, int)
+                values[name] = declaration.numbers[name](value) if is_number else value
+            elif is_view and not is_assigned:
+                views[name] = value
             else:
                 assigned[name] = value.copy() if is_view else value
         if not opened.keys() <= self.scope.keys():
@@ -158,6 +160,9 @@ class Call(ABC):
                 f"{declaration.name}.{name} belongs to the state and must not be deleted"
             )
         return values, views, assigned
+
+    def _is_in_two_attributes(self, table: object) -> bool:
+        return sum(table is each for each in self.scope.values()) > 1
 
     # -- inner calls
 

@@ -4,11 +4,12 @@ The machine keeps ordinary objects, so the test can hold and change its rows. Ea
 savepoint, and nothing is encoded.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from clusterconsensus.errors import Refusal
 from clusterconsensus.feature_levels import FEATURE_LEVEL
+from clusterconsensus.machine.atomic import advice
 from clusterconsensus.machine.cells.indexing.rules import enforce, enforce_replacement
 from clusterconsensus.machine.cells.indexing.tables import TableIndex
 from clusterconsensus.machine.cells.sessions.calls import EVERY_CALL, Attempts, Call, shared_table
@@ -26,6 +27,8 @@ FEW_ROWS = 200
 Above it, only another dict or another number of rows is noticed."""
 
 _SLOT = "_machine_direct"
+_OBJECT_COST = 100
+"""That of a mutable object, in the unit of ``advice.SLOW_COST``."""
 
 
 class _OwnRows:
@@ -90,6 +93,16 @@ class _DirectCall(Call):
         }
         version, level = (context.version, context.level) if context else (NEWEST, FEATURE_LEVEL)
         super().__init__(declaration, machine, version or 1, level, attempts)
+        self.costs: dict[str, int] = {}
+        """By attribute, the work with which a member would load and store it whole."""
+
+    def open(self, name: str) -> Any:
+        """Return an attribute that the scope lacks, and note its cost."""
+        saved = self.savepoints[0].saved if self.savepoints else {}
+        count = len(saved)
+        value = super().open(name)
+        self.costs.setdefault(name, (len(saved) - count) * _OBJECT_COST)
+        return value
 
     def _load(self, name: str) -> Any:
         value = self._values[name]
@@ -202,7 +215,10 @@ def run_directly(
             with call.savepoint([*args[1:], *named.values()]) as savepoint:
                 if savepoint.unknown:  # such as an iterator, which a second attempt would lack
                     attempts.protected = EVERY_CALL
-                result = without_views(function(*args, **named))
+                result = function(*args, **named)
+                if call.opened and isinstance(result, Iterator):  # it may still need a view
+                    result = iter(without_views(list(result)))
+                result = without_views(result)
                 if attempts.failed:
                     raise _RepeatError
                 commit = call.check()
@@ -216,6 +232,8 @@ def run_directly(
                 raise
         finally:
             call.close()
+            if sum(call.costs.values()) > advice.SLOW_COST:
+                advice.warn_in_test(machine, call.name, call.costs, None)
         attempts.begin_next()
         if drawing:
             rewind(drawing, draws)

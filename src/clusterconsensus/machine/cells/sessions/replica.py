@@ -6,7 +6,7 @@ from typing import Any
 
 from clusterconsensus.machine.cells.indexing.upkeep import Indexes
 from clusterconsensus.machine.cells.layouts.binding import Binding
-from clusterconsensus.machine.cells.layouts.catalog import CATALOG_KEY
+from clusterconsensus.machine.cells.layouts.catalog import CATALOG_KEY, ERASED_KEY
 from clusterconsensus.machine.cells.layouts.conformity import has_typed_dicts
 from clusterconsensus.machine.cells.layouts.description import Description
 from clusterconsensus.machine.cells.sessions.declaration import Declaration
@@ -67,6 +67,11 @@ class Replica:
     def new_source(self) -> Source:
         """Return a source with an empty cache of constants."""
         return Source(self.binding.forms, self.store[OBJECTS], self.store[CONSTANTS], Constants())
+
+    @property
+    def is_erased(self) -> bool:
+        """Whether the store has nothing that the class retires."""
+        return not self.description.layout.retired or ERASED_KEY in self.store[CATALOG].cells
 
     # -- attributes
 

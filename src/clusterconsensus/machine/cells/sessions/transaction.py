@@ -106,8 +106,11 @@ class Transaction(Call):
         roots = {name: each.draft.rows for name, each in views.items()} | assigned
         if values:
             roots[ATTRIBUTES] = values
-        encoded = checkout.encode(roots, reuses_constants=not is_rewrite)
-        differing = self._differing(encoded, None if is_rewrite else Checkout.encode)
+        # A constant could carry a retired field into a row that is erased already.
+        is_afresh = is_rewrite or (checkout.reader.is_converted and not replica.is_erased)
+        encode = partial(Checkout.encode, reuses_constants=not is_afresh)
+        encoded = encode(checkout, roots)
+        differing = self._differing(encoded, None if is_rewrite else encode)
         writes = {}
         for name in differing.get(ATTRIBUTES, ()):
             if replica.has_rows(name):  # it is no table any more

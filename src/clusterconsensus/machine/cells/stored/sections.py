@@ -86,6 +86,13 @@ class Section:
     def _resolve_spellings(
         self, trees: Sequence[Tree], are_kept: Iterable[object], keys: Keys
     ) -> Iterator[Resolved]:
+        """Find each key by its spelling, or else decode it.
+
+        A decoded key must not replace another stored one, as could happen if this class lacks the
+        field in which they differ. It then becomes ``Opaque``. Within the batch, a ``deleted`` key
+        is free again, and a ``written`` one is taken. A built-in key has no spelling, so for that
+        an equal built-in key is the same row.
+        """
         deleted: set[Any] = set()
         written: set[Any] = set()
         for tree, is_kept in zip(trees, are_kept, strict=False):

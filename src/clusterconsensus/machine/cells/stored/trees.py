@@ -26,7 +26,7 @@ ROWS = 3
 MISSING = 4
 """``[MISSING]`` stands for a field without a value."""
 FIRST_TYPE_TAG = 5
-FIRST_CLASS_TAG = 48
+FIRST_CLASS_TAG = 64
 """The tags below this one are those of built-in types. The catalog assigns the others."""
 
 HAS_LINKS = bytes([0x94, HOLDER])

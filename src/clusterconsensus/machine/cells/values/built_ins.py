@@ -1,6 +1,6 @@
 """The forms of the built-in containers and scalars.
 
-**Stored data has their tags, so a new type goes to the end of ``BUILT_INS``.**
+**Stored data has their tags, so a new type goes to the end of ``_DEFINITIONS``.**
 """
 
 import re
@@ -210,11 +210,8 @@ def _time(tag: int, cls: Any, *names: str) -> Form:
 
 _DAY = ("year", "month", "day")
 _CLOCK = ("hour", "minute", "second", "microsecond")
-_NAMED_BY_TEXT = (
-    *(Decimal, Fraction, complex, PosixPath, PurePosixPath, PureWindowsPath),
-    *(IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network),
-)
 
+# A type's position is its stored tag, which must stay below ``FIRST_CLASS_TAG``.
 _DEFINITIONS: list[Any] = [
     (list, _sequence),
     (tuple, _sequence),
@@ -232,7 +229,10 @@ _DEFINITIONS: list[Any] = [
     (Standard.date, _from_parts, *_DAY),
     (timedelta, _from_parts, "days", "seconds", "microseconds"),
     (UUID, _scalar, lambda value: value.bytes, lambda data: UUID(bytes=data)),
-    *((cls, _scalar) for cls in _NAMED_BY_TEXT),
+    *((cls, _scalar) for cls in (Decimal, Fraction, complex)),
+    *((cls, _scalar) for cls in (PosixPath, PurePosixPath, PureWindowsPath)),
+    *((cls, _scalar) for cls in (IPv4Address, IPv4Interface, IPv4Network)),
+    *((cls, _scalar) for cls in (IPv6Address, IPv6Interface, IPv6Network)),
     (
         re.Pattern,
         _scalar,

@@ -26,6 +26,7 @@ class _FormsByType(dict[type, Form]):
         if is_view(cls):
             raise UnstorableError(VIEW_IN_VALUE)
         for base in cls.__mro__[1:]:
+            # A stand-in, such as freezegun's datetime, claims its base as a subclass.
             if base in BUILT_INS and self[base].role is Role.SCALAR and issubclass(base, cls):
                 return stand_in_form(base, self[base])
             if base in self or base in (int, float):

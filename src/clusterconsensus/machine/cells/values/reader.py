@@ -155,7 +155,9 @@ class Reader:
         """Allocate all objects that some reach, and then fill them, the parts before their holders.
 
         In a cycle, a holder must be filled before its part is. A set could not hash that part. So
-        the sets and keys that link an object are left out at first, and all is filled again.
+        the sets and keys that link an object are left out at first, and the containers are filled
+        again. The same holds if the objects ``are_loaded``, since they are emptied first. In both
+        cases a holder may already have an unreadable part, so any failure fails them all.
         """
         trees, has_cycle = self._allocate(numbers, set(numbers) if are_loaded else set())
         try:

@@ -152,10 +152,9 @@ class Writer(PlainWriter):
         self._depth += 1
         tree = form.flatten(value, self)
         self._depth -= 1
-        has_chunks = len(self._constant_links) > link_count + 1
-        if self._mutable_count != mutable_count or not (
-            has_chunks or len(pack(tree)) >= LARGE_BYTES
-        ):
+        # A chunked lane has a short tree, but each holder would have to list all its links.
+        is_large = len(self._constant_links) > link_count + 1 or len(pack(tree)) >= LARGE_BYTES
+        if self._mutable_count != mutable_count or not is_large:
             return tree
         name = self._store(tree, self._take_links(link_count))
         self._new_names[identity] = name, value
@@ -249,7 +248,8 @@ class Writer(PlainWriter):
         names = [each for each in segments if type(each) is bytes]
         if not names:
             return segments[0]
-        self._link_constant(max(names))  # checks the depth of the highest one
+        if self._depth + max(names)[0] > MAX_DEPTH:
+            raise too_deep()
         self._constant_links += names
         return {CHUNKS: segments}
 
