@@ -16,7 +16,8 @@ from tests.jobs.processes import Site
 from tests.support.patience import PATIENCE
 from tests.sync.helpers import served, until
 
-LIMIT = 0.02
+LIMIT = 0.5
+"""It must not pass before a function has begun, even on a loaded machine."""
 
 
 @pytest.fixture
