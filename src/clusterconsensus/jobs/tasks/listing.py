@@ -108,7 +108,8 @@ async def queue_names(store: KeyStore, prefix: bytes) -> list[bytes]:
 class TaskPage:
     """The request for up to ``limit`` tasks that follow a cursor.
 
-    ``queue`` is the caller's selection of queues. A cursor belongs to it and to the status.
+    ``queue`` is the caller's selection of queues. A cursor belongs to it and to the status, but
+    that of all queues is a position in each single one too.
     """
 
     def __init__(
@@ -123,7 +124,7 @@ class TaskPage:
             raise ValueError(f"limit must be an integer from 1 to {MAX_LISTED}, got {limit!r:.80}")
         self._status = status
         self.limit = limit
-        self._selection = ascii((status, queue or "")).encode()
+        self._selection = queue or ""
         self._after = self._parse_cursor(after) if after else (b"", b"")
         """The queue and the entry name after which the page starts; empty for the first page."""
 
@@ -165,19 +166,21 @@ class TaskPage:
                 rows.append(ListedTask(queue, record, self._cursor(queue, name)))
         return rows
 
-    def _checksum(self, queue: bytes, name: bytes) -> bytes:
-        return b"--%08x" % crc32(self._selection + queue + name)
+    def _checksum(self, selection: str, queue: bytes, name: bytes) -> bytes:
+        return b"--%08x" % crc32(ascii((self._status, selection)).encode() + queue + name)
 
     def _cursor(self, queue: bytes, name: bytes) -> str:
-        data = queue + b"/" + name + self._checksum(queue, name)
+        data = queue + b"/" + name + self._checksum(self._selection, queue, name)
         return base64.urlsafe_b64encode(data, padded=False).decode()
 
     def _parse_cursor(self, cursor: str) -> tuple[bytes, bytes]:
         """Return the queue and the name of the entry that a cursor encodes."""
         with contextlib.suppress(ValueError, TypeError):
-            found = _CURSOR.fullmatch(base64.urlsafe_b64decode(cursor + "=="))
-            if found and found[3] in (None, self._checksum(found[1], found[2])):
-                return found[1], found[2]
+            if found := _CURSOR.fullmatch(base64.urlsafe_b64decode(cursor + "==")):
+                queue, name, checksum = found.groups()
+                valid = [self._checksum(each, queue, name) for each in (self._selection, "")]
+                if checksum in (None, *valid):
+                    return queue, name
         raise ValueError(
             f"{cursor!r:.80} is not a cursor of this listing; pass the cursor of a page's last "
             "task, with the same status and queue"
