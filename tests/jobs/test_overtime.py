@@ -167,7 +167,7 @@ def test_async_task_in_a_thread_is_cancelled_at_its_limit(jobs):
     async def sleep():
         await asyncio.sleep(1000)
 
-    with jobs, pytest.raises(TaskFailedError, match=r"exceeded its time limit of 0\.02 s"):
+    with jobs, pytest.raises(TaskFailedError, match=r"exceeded its time limit of 0\.5 s"):
         sleep.enqueue().wait(PATIENCE)
 
 
