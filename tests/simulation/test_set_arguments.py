@@ -24,6 +24,9 @@ class Label(BaseModel, frozen=True):
     number: int
     colour: str = "red"
 
+    def __hash__(self):
+        return self.number
+
 
 @dataclass
 class Ticket:
@@ -44,9 +47,14 @@ class Desk(Machine):
         return len(names)
 
 
+def label_of(number):
+    return Label(number=number)
+
+
 CHANGES = {
     "set": lambda items: ["tag", [set(items)], {}],
     "in a record": lambda items: ["file", [], {"tickets": [Ticket(frozenset(items))]}],
+    "of models": lambda items: ["name", [{"a", "b", "c"}, frozenset(map(label_of, items))], {}],
     "beside a model": lambda items: ["label", [set(items)], {"label": Label(number=1)}],
 }
 

@@ -10,11 +10,18 @@ from clusterconsensus.codec.canonical import canonical
 from clusterconsensus.codec.kinds import SETS
 from clusterconsensus.codec.models import encode_canonical
 from clusterconsensus.codec.nesting import kinds_in
+from clusterconsensus.codec.unset import Unset
 from clusterconsensus.errors import InvalidChangeError
 from clusterconsensus.machine import Machine, call, screen
 from clusterconsensus.machine.defaults.attachments import detach
 from clusterconsensus.machine.methods.guard import is_call
+from clusterconsensus.machine.methods.unset_fields import split_unset, with_unset
 from clusterconsensus.state import Codec
+
+
+def _sorted(unset: Unset) -> Unset:
+    """Sort the paths of models, which were found in the order of their sets."""
+    return sorted((names, sorted(paths, key=repr)) for names, paths in unset)
 
 
 def as_submitted(state: object, codec: Codec | None, change: Any) -> Any:
@@ -29,7 +36,7 @@ def as_submitted(state: object, codec: Codec | None, change: Any) -> Any:
             method, submitted = call(state, getattr(type(state), name), args, named)
             if method.takes_plain_data:  # its sets have become lists already
                 args, named = msgspec.msgpack.decode(encode_canonical([list(args), dict(named)]))
-                return [name, args, submitted[2] | named]
+                return [name, args, with_unset(named, _sorted(split_unset(submitted[2])[1]))]
             change = submitted
     if isinstance(state, Machine) or isinstance(codec, MsgpackCodec | None):
         with suppress(Exception):  # the codec will report it
