@@ -161,8 +161,9 @@ def test_operators_see_a_full_queue_and_a_new_worker_drains_it_past_bad_messages
         for size in (100_000, 5000, 1):
             with pytest.raises(OperationalError, match="quota"):
                 [site.send("count", "x" * size, "size") for _ in range(100)]
-        with pytest.raises(QuotaExceededError):
-            [site.store.put(str(number), "") for number in range(100)]
+        for size in (5000, 0):  # senders have left a part of the quota for results
+            with pytest.raises(QuotaExceededError):
+                [site.store.put(f"{size}/{number}", "x" * size) for number in range(100)]
         size = site.store.queue("celery:celery").size()
 
         assert "celery:celery" in site.served.command("store", "queues").stdout

@@ -15,13 +15,15 @@ from tests.harness.waiting import until
 from tests.support.documents import tabs
 
 PAGE = """
-<button>Export</button> <output></output>
+<button></button> <output></output>
 <script>
 document.querySelector("button").onclick = async () => {
   location.hash = (await (await fetch("/exports/7", { method: "POST" })).json()).id;
 };
+document.querySelector("button").textContent = "Export"; // only now does a click work
 (async function poll() {
-  const response = location.hash && (await fetch(`/exports/${location.hash.slice(1)}`));
+  const url = `/exports/${location.hash.slice(1)}`;
+  const response = location.hash && (await fetch(url).catch(() => ""));
   if (response.ok) {
     const { status, progress, value } = await response.json();
     const detail = value ?? (progress ? `${progress.percent}% on ${progress.host}` : "");
