@@ -6,7 +6,7 @@ from clusterconsensus import sync
 from clusterconsensus.sync.store import directory_of
 from clusterconsensus.sync.wrapper import any_bridge_of
 from clusterconsensus.testing.store import BlockingTemporaryStore
-from clusterconsensus.util.django_tests import refuse_real_store, refuse_store_of_variables
+from clusterconsensus.util.store_in_tests import refuse_real_store, refuse_store_of_variables
 
 
 def refuse_in_tests(store: sync.BaseStore[Any] | None) -> None:

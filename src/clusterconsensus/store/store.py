@@ -20,7 +20,7 @@ from clusterconsensus.store.local import StoreOnParticipant as StoreOnParticipan
 from clusterconsensus.store.member.housekeeping import HistoryRetention
 from clusterconsensus.transport.base import Transport
 from clusterconsensus.transport.tls import Tls
-from clusterconsensus.util.django_tests import refuse_real_store
+from clusterconsensus.util.store_in_tests import refuse_real_store
 from clusterconsensus.util.variables import text_of
 
 # These need an extra.

@@ -10,7 +10,7 @@ from clusterconsensus.machine import cells
 from clusterconsensus.machine.indexes import declarations
 from clusterconsensus.util import memory
 from tests.machine.cells import random_calls, random_edits
-from tests.project.test_interpreter_access import access_of, names_in
+from tests.support.interpreter_access import access_of, names_in
 
 FORBIDDEN = {
     *("gc", "ctypes", "_ctypes", "dis", "opcode", "weakref", "traceback", "cProfile", "profile"),
