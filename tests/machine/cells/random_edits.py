@@ -206,6 +206,7 @@ class Trial:
         """Run a call on the master, and return False if its class refuses that."""
         members = self.members
         version = self.versions[members.master]
+        had_rows = members.master.replica.has_rows("rows")
         try:
             members.call(name, key, *arguments)
             is_done = True
@@ -214,6 +215,8 @@ class Trial:
         except UnreadableError:
             self.counts["refused calls"] += 1
             is_done = False
+        if members.master.replica.has_rows("rows") != had_rows:  # that has rewritten all rows
+            self._forget_retired(self.rows)
         if not members.master.replica.binding.conflict:  # it has logged its defaults
             for each, default in version.fields.items():
                 if default is not None and each not in self.first_defaults:

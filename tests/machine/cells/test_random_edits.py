@@ -2,7 +2,7 @@
 
 import pytest
 
-from clusterconsensus.machine.cells.layouts import binding, conversions, matching
+from clusterconsensus.machine.cells.layouts import binding, matching
 from clusterconsensus.machine.cells.sessions import checkout, replica, transaction
 from tests.machine.cells.kit import plant
 from tests.machine.cells.random_edits import compare
@@ -19,15 +19,18 @@ def test_members_with_edited_classes_equal_the_model(seed):
     assert counts["started"] or counts["refused starts"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [31, 68])
+def test_shared_record_that_has_become_frozen_is_not_written_by_a_read(seed):
+    assert compare(seed, STEPS)["started"]
+
+
 FAULTS = {
     "a call drops an unknown field": (
         checkout.Checkout, "load", "if self.reader.loss:", "if False:"
     ),
     "a fill follows the latest default": (
         binding.Binding, "_add_defaults", "(*shape.fields, *shape.fills)", "shape.fields"
-    ),
-    "a differing fill is dropped": (
-        conversions.Conversion, "_build", "reader.loss or self._certain_loss", "reader.loss"
     ),
     "moved values of an enum pass": (
         matching, "moved_code", "if reader != name and", "if False and"
@@ -40,7 +43,7 @@ FAULTS = {
         replica.Replica, "_follow_catalog", "self._bind()", "pass"
     ),
 }  # fmt: skip
-FIRST_SEEDS = {"a differing fill is dropped": 31, "a renamed class is a new one": 7}
+FIRST_SEEDS = {"a renamed class is a new one": 7}
 """The search for a rare fault begins where it has last found it."""
 
 

@@ -15,7 +15,14 @@ from clusterconsensus.machine.cells.stored.trees import (
     unpack,
 )
 from clusterconsensus.machine.cells.values.constants import Constant, Constants, Lanes
-from clusterconsensus.machine.cells.values.forms import CHUNKS, Cells, Form, Lane, UnreadableError
+from clusterconsensus.machine.cells.values.forms import (
+    CHUNKS,
+    Cells,
+    Form,
+    Lane,
+    Role,
+    UnreadableError,
+)
 from clusterconsensus.machine.cells.values.plain_writer import PlainWriter
 
 
@@ -207,6 +214,7 @@ class Reader:
         """
         for number, tree in trees.items():
             form = self.source.forms.by_tag[tree[0]]
+            self.is_converted |= form.role is not Role.OBJECT  # its class has become frozen
             made = self.objects.get(number)
             try:
                 if form.empty and number in stale:
