@@ -130,7 +130,7 @@ def test_checks_of_a_large_query_take_a_hundredth_of_the_time(members, monkeypat
 
     monkeypatch.setattr(cache.Cache, "is_intact", check)
     engine._queries._clock = lambda: now
-    for now in range(0, 250, 25):  # noqa: B007
+    for now in range(0, 250, 25):  # noqa: B007 (the clock reads it)
         engine.read(lambda app: sum(1 for _ in app.users.values()))
     assert len(checked) == 3
     assert max(map(len, checked)) <= queries.SAMPLE_ROWS

@@ -203,7 +203,8 @@ class Engine:
             if self.replica.is_erased:
                 self._erasure = None
                 return None
-            erasure, self._erasure = self._erasure or erase(self.replica, version), None
+            erasure = self._erasure or erase(self.replica, version)
+            self._erasure = None  # a generator that has raised cannot continue
             batch = next(erasure)
             self._commit(batch)
             self._erasure = erasure

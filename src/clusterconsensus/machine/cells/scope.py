@@ -18,7 +18,7 @@ type IndexedTable = tuple[Mapping[Any, Any], Entries, Sized | None]
 
 
 class Session(Protocol):
-    """What the gates, methods, indexes and outboxes of a machine need of a call or query."""
+    """The interface of a call or query for a machine's gates, methods, indexes and outboxes."""
 
     is_read_only: bool
     level: int

@@ -54,7 +54,7 @@ type _Columns = Iterator[tuple[Place, Iterable[Any]]]
 
 @dataclass
 class _Whole:
-    """What the places of one annotation share."""
+    """The data that the places of one annotation share."""
 
     is_at_level_11: bool
     """Whether they serve the calls that were logged below ``SUBCLASS_FIELDS_LEVEL``."""

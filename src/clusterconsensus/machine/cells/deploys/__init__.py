@@ -1,4 +1,4 @@
-"""What a class does with the data of its other versions.
+"""Checks, takes over and erases the data of a class's other versions.
 
 At its start, it must be able to read everything (``inspection``). Before its first call as master,
 it logs its layout and its new attributes (``takeover``). Once all members have it, it erases the

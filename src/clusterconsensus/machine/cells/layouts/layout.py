@@ -40,7 +40,7 @@ class ClassLayout(Struct, array_like=True):
     codes: dict[str, str] = {}
     """For each field or member, what it keeps if it is renamed: its key, position or value."""
     label: str = ""
-    """What tells it from the others in a union: a Struct's tag, or a model's ``Literal``."""
+    """Its discriminator in a union: a Struct's tag, or a model's ``Literal``."""
     has_mask: bool = False
     has_identity: bool = False
     room: list[str] = []

@@ -1,4 +1,4 @@
-"""What ``self`` is connected to while the application's code runs.
+"""The sessions, which provide the attributes of ``self`` while the application's code runs.
 
 A ``transaction`` is a call on a member. It gets new objects from a ``checkout`` of the cells of a
 ``replica``, and ends with their writes, which ``nulls`` checks. A ``direct`` call is one of a unit

@@ -1,4 +1,4 @@
-"""What all sessions that can change the state share: attributes, inner calls and lookups."""
+"""The base class of the sessions that can write: attributes, inner calls and lookups."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""What a ``Machine`` class declares, apart from the types of its values."""
+"""The declarations of a ``Machine`` class, apart from the types of its values."""
 
 from collections.abc import Callable, Collection
 from copy import copy

@@ -1,4 +1,4 @@
-"""What all sessions that only read share."""
+"""The base class of the read-only sessions."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection

@@ -27,7 +27,7 @@ class StoredRows(Protocol):
 
 
 class Caller(Protocol):
-    """What a view needs of its call."""
+    """The interface of a call for its views."""
 
     is_open: bool
     savepoints: list[Any]

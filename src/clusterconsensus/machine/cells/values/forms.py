@@ -47,7 +47,7 @@ class Cells(Protocol):
 
 
 class Writing(Protocol):
-    """What a form needs of a writer."""
+    """The interface of a writer for the forms."""
 
     def tree(self, value: Any) -> Tree:
         """Return the tree of a part."""
@@ -75,7 +75,7 @@ class Writing(Protocol):
 
 
 class Reading(Protocol):
-    """What a form needs of a reader."""
+    """The interface of a reader for the forms."""
 
     builders: Mapping[int, Callable[..., Any]]
     is_converted: bool

@@ -82,7 +82,7 @@ class Writer(PlainWriter):
         return self._cell(tree) if self._links or self._constant_links else pack(tree)
 
     def object_cell(self, value: Any) -> bytes:
-        """Return the own cell of a shared object."""
+        """Return the cell that stores a shared object."""
         return self._cell(self.forms[type(value)].flatten(value, self))
 
     def _cell(self, tree: Tree) -> bytes:
