@@ -5,7 +5,6 @@ A *program* is a seed. ``perform`` turns it into the same steps on any equal sta
 
 # ruff: noqa: RUF012 (each instance gets a copy)
 
-import copy
 import enum
 from collections import Counter, OrderedDict, defaultdict, deque
 from contextlib import suppress
@@ -122,6 +121,7 @@ class Plain:
 
     def __init__(self):
         vars(self).update(vars(World()))
+        self.history = []
 
     def run(self, seed, fails, depth=0, held=None):
         if fails:
@@ -336,24 +336,19 @@ def _outcome(function, *arguments):
 
 
 def _expected(model, seed, fails):
-    """Run a call on the model, and undo it if it leaves a duplicate in the unique index."""
-    earlier = copy.deepcopy({name: value for name, value in vars(model).items() if name != "nodes"})
-    nodes = [(node, set(node.peers)) for node in _all_nodes(model.nodes)], list(model.nodes)
+    """Run a call on the model, and undo it if it leaves a duplicate in the unique index.
+
+    The undo repeats all earlier calls, because ``deepcopy`` fails on a cycle through a Struct.
+    """
     outcome = _outcome(model.run, seed, fails)
     codes = [model.rows[key].rank for key in model._lookup("by_code")]
     if len(set(codes)) == len(codes):
+        model.history += [] if fails else [seed]
         return outcome
-    vars(model).update(earlier, nodes=nodes[1])
-    for node, peers in nodes[0]:
-        node.peers = peers
+    vars(model).update(vars(World()))
+    for earlier in model.history:
+        model.run(earlier, False)
     return Refusal
-
-
-def _all_nodes(nodes):
-    found = list(nodes)
-    for node in found:
-        found += [each for each in node.peers if each not in found]
-    return found
 
 
 def _read_everything(world):
@@ -365,7 +360,7 @@ def compare(seed, call_count):
     rng = Random(seed)
     model, direct, members = Plain(), World(), Members(World)
     members.call("run", 0, False)
-    model.run(0, False)
+    _expected(model, 0, False)
     direct.run(0, False)
     for _ in range(call_count):
         program, fails = rng.getrandbits(30), rng.random() < 0.15
