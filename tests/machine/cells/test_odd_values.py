@@ -157,3 +157,67 @@ def test_the_error_of_a_query_holds_no_cached_row(members):
         members.master.read(fail)
     caught.value.args[0].clear()
     assert members.master.read(count) == 200
+
+
+CACHED = "    @cached_property\n    def notes(self): return []\n"
+FROZEN = {
+    "dataclass": "@dataclass(frozen=True)\nclass Item:\n    text: str\n",
+    "attrs": "@attrs.frozen\nclass Item:\n    text: str\n",
+    "Struct": "class Item(Struct, frozen=True, dict=True):\n    text: str\n",
+    "model": "class Item(BaseModel, frozen=True):\n    text: str\n",
+    "tuple": "class Base(NamedTuple):\n    text: str\nclass Item(Base):\n    pass\n",
+    "subclass": "@dataclass(frozen=True)\nclass Base:\n    text: str\nclass Item(Base):\n    pass\n",
+}
+IN_CONSTANTS = [
+    "[Item(text='x' * 1020)]",
+    "[Item(text=str(n)) for n in range(100)]",
+    "tuple(Item(text=str(n) * 1020) for n in range(70))",
+]
+
+
+def members_with_items(declarations, items):
+    imports = "from functools import cached_property\n"
+    made = Members(class_of("items: Any = ()\nitem: Item | None = None", imports + declarations))
+    made.run(f"self.items = {items}")
+    return made
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("items", IN_CONSTANTS)
+@pytest.mark.parametrize("kind", FROZEN)
+def test_a_cached_property_in_a_constant_does_not_reach_a_later_call(kind, items):
+    members = members_with_items(FROZEN[kind] + CACHED, items)
+    with pytest.raises(ZeroDivisionError):
+        members.run("self.items[0].notes.append(1); 1 / 0")
+    for _ in range(2):
+        assert members.run("self.items[0].notes.append(2); result = self.items[0].notes") == [2]
+        assert members.last.writes == b""
+
+
+@pytest.mark.parametrize("items", IN_CONSTANTS)
+@pytest.mark.parametrize("kind", ["model", "subclass"])
+def test_an_attribute_that_a_frozen_record_allows_is_stored_also_in_a_constant(kind, items):
+    members = members_with_items(FROZEN[kind], items)
+    with pytest.raises(ZeroDivisionError):
+        members.run("self.items[0]._mark = 1; 1 / 0")
+    assert not members.run("result = hasattr(self.items[0], '_mark')")
+    for mark in (2, 3):
+        members.run(f"self.items[0]._mark = {mark}")
+        assert members.follower.state.items[0]._mark == mark
+    check_invariants(members.master)
+
+
+@pytest.mark.parametrize("items", IN_CONSTANTS)
+def test_an_attribute_of_a_named_tuple_in_a_constant_fails_its_call(items):
+    members = members_with_items(FROZEN["tuple"], items)
+    with pytest.raises(TypeError, match="nothing but its fields"):
+        members.run("self.items[0].mark = 1")
+    assert not members.run("result = hasattr(self.items[0], 'mark')")
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("name", ["value", "rows"])
+@pytest.mark.parametrize("cls", ["Counter", "OrderedDict"])
+def test_an_attribute_of_a_container_fails_its_call(members, cls, name):
+    with pytest.raises(TypeError, match=rf"App\.{name} cannot be stored: .* attribute 'unit'"):
+        members.run(f"made = {cls}(a=1); made.unit = 'kg'; self.{name} = made")

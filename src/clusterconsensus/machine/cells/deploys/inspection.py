@@ -72,8 +72,7 @@ class _Inspection:
                 reason = self._reader.loss or (self._misfit(value, place) if self._checked else "")
                 if reason:
                     return reason
-                self._reader.lanes.clear()
-                self._reader.source.cache.sweep()
+                self._reader.forget_constants()
                 if not self._reader.objects:
                     self._seen.clear()
         except (TypeError, ValueError) as error:  # also from a key's hash, or a URL's parser

@@ -29,7 +29,11 @@ from clusterconsensus.machine.cells.layouts.layout import (
     Option,
 )
 from clusterconsensus.machine.cells.values.built_ins import BUILT_INS
-from clusterconsensus.machine.cells.values.record_classes import RecordClass, fields_of
+from clusterconsensus.machine.cells.values.record_classes import (
+    RecordClass,
+    caches_in_slots,
+    fields_of,
+)
 from clusterconsensus.machine.fields import declared_default, record_fields
 
 MAX_PLACES = 20_000
@@ -110,7 +114,7 @@ class Description:
     def _has_identity(self, number: int) -> bool:
         """Return whether a record can change, compares by identity, or can form a chain."""
         cls = self.classes[number]
-        if not has_frozen_fields(cls) or cls.__eq__ is object.__eq__:
+        if not has_frozen_fields(cls) or cls.__eq__ is object.__eq__ or caches_in_slots(cls):
             return True
         places = [each for places in self._field_places[number].values() for each in places]
         return any(option.number == number for option in self.options_within(places))

@@ -103,8 +103,7 @@ class Cache:
                 if name != ATTRIBUTES and len(cached.decoded) < SCAN_ROWS:
                     self._others += [(cached, key) for key in cached.decoded]
                 cached.decoded.clear()
-                self._reader.lanes.clear()
-                self._reader.source.cache.sweep()
+                self._reader.forget_constants()
         while len(self._others) > MAX_OTHER_ROWS:
             cached, key = self._others.popleft()
             cached.pop(key, None)

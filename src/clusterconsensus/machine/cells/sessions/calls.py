@@ -16,6 +16,8 @@ from clusterconsensus.machine.cells.sessions.views import (
     WorkingTable,
     kept_too_long,
 )
+from clusterconsensus.machine.cells.values.built_ins import refuse_attributes
+from clusterconsensus.machine.cells.values.forms import storing
 from clusterconsensus.machine.indexes.definition import Definition
 from clusterconsensus.machine.indexes.entries import Entries
 from clusterconsensus.machine.methods.method import QUERY_MARK
@@ -153,6 +155,8 @@ class Call(ABC):
             elif is_view and not is_assigned:
                 views[name] = value
             else:
+                with storing(declaration.name, name):
+                    refuse_attributes(value)
                 assigned[name] = value.copy() if is_view else value
         if not opened.keys() <= self.scope.keys():
             name = min(opened.keys() - self.scope.keys())

@@ -100,6 +100,8 @@ class Checkout:
         numbers = {id(each): number for number, each in reader.objects.items()}
         if kept is None:
             kept = self.held_by_others() if numbers else ()
+        if reader.watched:
+            reader.discard_changed_constants()
         source = reader.source
         loaded = (
             Loaded(source.cache, source.constants, reader.lanes)

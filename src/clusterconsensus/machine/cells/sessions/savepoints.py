@@ -83,10 +83,15 @@ def _parts_of(value: Any) -> list[Any]:
     kind = kind_of(type(value))
     if kind.base is None:
         slots = [_slot_value(slot, value) for slot in _slots_of(type(value)).values()]
-        return [*slots, getattr(value, "__dict__", None)]
+        return [*slots, _dict_of(value)]
     if kind.shape is Shape.MAPPING:
-        return [*value, *value.values(), getattr(value, "default_factory", None)]
+        other = value.default_factory if type(value) is defaultdict else _dict_of(value)
+        return [*value, *value.values(), other]
     return list(value)
+
+
+def _dict_of(value: Any) -> Any:
+    return getattr(value, "__dict__", None)
 
 
 def _slot_value(slot: Any, value: Any) -> Any:
@@ -110,7 +115,7 @@ def _restore(value: Any, parts: list[Any]) -> None:
             value.clear()
         for key, part in zip(keys, items[len(keys) :], strict=True):
             value[key] = part
-        if isinstance(value, defaultdict):
+        if type(value) is defaultdict:
             value.default_factory = factory
     elif isinstance(value, list):
         value[:] = parts

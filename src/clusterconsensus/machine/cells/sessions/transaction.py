@@ -14,7 +14,7 @@ from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.sessions.views import WorkingTable, working_table
 from clusterconsensus.machine.cells.stored.batches import SectionWrites, encode_batch
 from clusterconsensus.machine.cells.stored.store import ATTRIBUTES, OBJECTS
-from clusterconsensus.machine.cells.values.forms import UnreadableError, UnstorableError
+from clusterconsensus.machine.cells.values.forms import UnreadableError, UnstorableError, storing
 from clusterconsensus.machine.cells.values.reader import Reader
 from clusterconsensus.machine.indexes.definition import Definition
 from clusterconsensus.machine.indexes.entries import Entries
@@ -164,12 +164,8 @@ class Transaction(Call):
         return SectionWrites(view.is_cleared, draft.gone, updated, inserted)
 
     def _check_keys(self, table: str, keys: Collection[Any]) -> None:
-        try:
+        with storing(self.declaration.name, table):
             self._replica.binding.keys.check_keys(keys)
-        except UnstorableError as error:
-            raise UnstorableError(
-                f"{self.declaration.name}.{table} cannot be stored: {error}"
-            ) from None
 
     def _enforce_plain(self, name: str, rows: Mapping[Any, Any]) -> None:
         """Enforce the indexes of a table that is stored whole, such as an ``OrderedDict``."""

@@ -98,10 +98,22 @@ def _set(tag: int, cls: Any) -> Form:
     return _form(cls, lambda value, writer: [tag, writer.members(value)], build)
 
 
+def refuse_attributes(container: object) -> None:
+    """Raise ``UnstorableError`` if a ``Counter`` or an ``OrderedDict`` has an attribute."""
+    for name in getattr(container, "__dict__", ()):
+        raise UnstorableError(
+            f"its {type(container).__name__} has the attribute {name!r}, but only the items are "
+            "stored: keep that value in a field of a record"
+        )
+
+
 def _mapping(tag: int, cls: Any) -> Form:
     update = OrderedDict.update if cls is OrderedDict else dict.update  # a Counter's would count
+    has_dict = bool(cls.__dictoffset__)
 
     def flatten(value: Any, writer: Writing) -> Tree:
+        if has_dict:
+            refuse_attributes(value)
         return [tag, writer.lane(value, value), writer.lane(value.values(), value, 1)]
 
     def build(tree: Tree, reader: Reading, made: Any = None) -> Any:

@@ -1,12 +1,14 @@
 """Keeps the decoded constants, so that a call pays little for a large immutable value.
 
-A constant's name is a hash of its cell, so an entry can never be outdated. Nothing can change its
-value, so all calls share it, and a writer recognizes it by its identity.
+A constant's name is a hash of its cell, so an entry can never be outdated. Its value is immutable,
+so all calls share it, and a writer recognizes it by its identity. But some frozen records can gain
+an attribute, such as a cached property. Those are watched, and a changed constant is decoded again.
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import sha256
+from operator import sub
 from typing import Any
 
 MIN_SWEPT_BYTES = 2 * 2**20
@@ -23,6 +25,32 @@ def name_of(cell: bytes, height: int) -> bytes:
 
 
 @dataclass(slots=True)
+class Watch:
+    """The dicts of the records in a constant that can gain attributes."""
+
+    dicts: list[dict[str, Any]] = field(default_factory=list)
+    caches: list[frozenset[str]] = field(default_factory=list)
+    """For each dict, the names that are not stored."""
+    size: int = 0
+    """The number of their attributes, as they were decoded."""
+
+    def add(self, dicts: list[dict[str, Any]], caches: list[frozenset[str]]) -> None:
+        """Watch some unchanged dicts."""
+        self.dicts += dicts
+        self.caches += caches
+        self.size += sum(map(len, dicts))
+
+    def has_grown(self) -> bool:
+        """Return whether a record has gained an attribute."""
+        return sum(map(len, self.dicts)) != self.size
+
+    def has_new_data(self) -> bool:
+        """Return whether a record has gained an attribute that must be stored."""
+        stored = map(sub, map(dict.keys, self.dicts), self.caches, strict=True)
+        return self.has_grown() and sum(map(len, stored)) != self.size
+
+
+@dataclass(slots=True)
 class Constant:
     """A decoded constant, and what its reader has noted."""
 
@@ -31,6 +59,9 @@ class Constant:
     lanes: Lanes
     is_converted: bool
     loss: str
+    watch: Watch | None
+    watched: dict[bytes, Constant]
+    """The constants within it that have a watch."""
     is_used: bool = True
     """Whether it was loaded since the last sweep."""
 

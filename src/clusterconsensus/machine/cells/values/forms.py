@@ -1,6 +1,7 @@
 """A *form* converts the values of one type to trees, and back."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum, auto
 from types import NoneType
@@ -27,6 +28,15 @@ class UnstorableError(TypeError):
 
 class UnreadableError(TypeError):
     """This version of the class cannot read a stored value, or would lose a part of it."""
+
+
+@contextmanager
+def storing(owner: str, attribute: str) -> Iterator[None]:
+    """Add the name of an attribute to an ``UnstorableError``."""
+    try:
+        yield
+    except UnstorableError as error:
+        raise UnstorableError(f"{owner}.{attribute} cannot be stored: {error}") from None
 
 
 class Role(Enum):
@@ -97,6 +107,9 @@ class Reading(Protocol):
 
     def remember(self, container: object, *lanes: Lane) -> None:
         """Note the lanes from which a container was made, if one of them is long."""
+
+    def watch(self, attributes: dict[str, Any], caches: frozenset[str]) -> None:
+        """Note the dict of a frozen record that can gain attributes, of which some are caches."""
 
     def factory(self, tree: Tree) -> Callable[[], Any]:
         """Return a function that makes a new value of a tree without links at each call."""

@@ -14,7 +14,7 @@ from clusterconsensus.machine.cells.stored.trees import (
     pack,
     unpack,
 )
-from clusterconsensus.machine.cells.values.constants import Constant, Constants, Lanes
+from clusterconsensus.machine.cells.values.constants import Constant, Constants, Lanes, Watch
 from clusterconsensus.machine.cells.values.forms import (
     CHUNKS,
     Cells,
@@ -50,8 +50,8 @@ class Reader:
     """Decodes cells, and each shared object once. Its attributes are described in ``Reading``."""
 
     __slots__ = (
-        *("_failures", "_has_skipped_keys", "_link_count", "_skips_keys", "builders"),
-        *("is_converted", "lanes", "loss", "objects", "source"),
+        *("_failures", "_has_skipped_keys", "_link_count", "_skips_keys", "_watch"),
+        *("builders", "is_converted", "lanes", "loss", "objects", "source", "watched"),
     )
 
     def __init__(self, source: Source) -> None:
@@ -62,6 +62,10 @@ class Reader:
         self.objects: dict[int, Any] = {}
         """The shared objects so far, by number."""
         self.lanes: Lanes = {}
+        self.watched: dict[bytes, Constant] = {}
+        """The constants so far that have a watch."""
+        self._watch: Watch | None = None
+        """That of the constant which this reader decodes, if any."""
         self._failures: dict[int, str] = {}
         """Why each of some other objects cannot be read."""
         self._skips_keys = self._has_skipped_keys = False
@@ -108,11 +112,44 @@ class Reader:
     def constant(self, name: bytes) -> Any:
         """Return the value of a constant, or the items of a chunk."""
         found = self.source.cache.get(name) or self._load_constant(name)
+        if found.watch:
+            found = self.watched.get(name) or self._begin_watch(name, found)
         found.is_used = True
         if found.is_converted or found.loss:
             self.is_converted = True
             self.loss = found.loss or self.loss
         return found.value
+
+    def _begin_watch(self, name: bytes, found: Constant) -> Constant:
+        """Return a constant without the attributes that an earlier call has given it."""
+        if found.watch and found.watch.has_grown():
+            self.source.cache.discard([name])
+            found = self._load_constant(name)
+        self.watched |= found.watched | {name: found}
+        if self._watch and found.watch:
+            self._watch.add(found.watch.dicts, found.watch.caches)
+        return found
+
+    def watch(self, attributes: dict[str, Any], caches: frozenset[str]) -> None:
+        """Note the dict of a frozen record that can gain attributes, of which some are caches."""
+        if self._watch:
+            self._watch.add([attributes], [caches])
+
+    def discard_changed_constants(self) -> None:
+        """Let a writer encode the constants again whose records have gained data."""
+        self.source.cache.discard(
+            [
+                name
+                for name, each in self.watched.items()
+                if each.watch and each.watch.has_new_data()
+            ]
+        )
+
+    def forget_constants(self) -> None:
+        """Drop the notes that only a writer needs, so that a reader in long use does not grow."""
+        self.lanes.clear()
+        self.watched.clear()
+        self.source.cache.sweep()
 
     def _load_constant(self, name: bytes) -> Constant:
         source = self.source
@@ -121,12 +158,16 @@ class Reader:
         if type(tree) is list and tree[0] == HOLDER:
             tree = tree[-1]
         inner = Reader(source)
+        watch = inner._watch = Watch()
         value = tuple(inner.values(tree[CHUNKS][0])) if type(tree) is dict else inner.value(tree)
-        found = Constant(value, len(cell), inner.lanes, inner.is_converted, inner.loss)
+        notes = inner.is_converted, inner.loss, watch if watch.dicts else None, inner.watched
+        found = Constant(value, len(cell), inner.lanes, *notes)
         probe = PlainWriter(source.forms.by_type)
         if found.is_converted:  # its classes may no longer be frozen
             probe.tree(value)
-        if not probe.is_mutable:
+        if probe.is_mutable:
+            found.watch = None  # each holder gets its own copy
+        else:
             source.cache.add(name, found)
         return found
 

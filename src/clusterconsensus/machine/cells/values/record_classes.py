@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from dataclasses import is_dataclass
 from functools import cached_property, partial
 from types import MemberDescriptorType
 from typing import Any
@@ -31,6 +32,23 @@ def slots_of(cls: type) -> dict[str, Any]:
     }
 
 
+def caches_in_slots(cls: type) -> bool:
+    """Return whether the slots of a record class that are no fields hold cached properties."""
+    return is_attrs(cls) and hasattr(cls, "__getattr__")
+
+
+def _allows_assignment(cls: type) -> bool:
+    """Return whether a frozen class lets a method set some attributes that are no fields."""
+    is_plain_subclass = is_dataclass(cls) and "__dataclass_params__" not in vars(cls)
+    return is_plain_subclass or is_model(cls) or is_named_tuple(cls)
+
+
+def _may_cache(member: object) -> bool:
+    """Return whether a member of a class works like ``cached_property``."""
+    is_method = callable(member) or isinstance(member, classmethod)
+    return not is_method and hasattr(member, "__get__") and not hasattr(member, "__set__")
+
+
 class RecordClass:
     """Takes the instances of a record class apart and builds them, without running its code.
 
@@ -46,13 +64,17 @@ class RecordClass:
         self.is_tuple = is_named_tuple(cls)
         self.fields = fields_of(cls)
         self.slots = slots_of(cls)
-        if is_attrs(cls) and hasattr(cls, "__getattr__"):  # the others are cached properties
+        if caches_in_slots(cls):
             self.slots = {name: self.slots[name] for name in self.fields if name in self.slots}
         self.has_dict = bool(cls.__dictoffset__)
         self._private = getattr(cls, "__private_attributes__", {})
         self._allows_extras = self.is_model and cls.model_config.get("extra") == "allow"
-        members = (item for base in cls.__mro__ for item in vars(base).items())
-        self._caches = _NO_DATA | {name for name, each in members if type(each) is cached_property}
+        members = [item for base in cls.__mro__ for item in vars(base).items()]
+        self.caches = _NO_DATA | {name for name, each in members if type(each) is cached_property}
+        """The names in an instance's dict that are not stored."""
+        may_grow = _allows_assignment(cls) or any(_may_cache(each) for _, each in members)
+        self.is_open = self.has_dict and may_grow and not has_identity
+        """Whether an instance is frozen, but can still gain an attribute."""
         self.allocate = _allocator(cls)
 
     @property
@@ -78,7 +100,7 @@ class RecordClass:
         """Return the fields and the further attributes of a record, by name."""
         parts = dict(zip(self.fields, record, strict=False)) if self.is_tuple else {}
         if self.has_dict:
-            parts |= {name: part for name, part in vars(record).items() if name not in self._caches}
+            parts |= {name: part for name, part in vars(record).items() if name not in self.caches}
         if self.is_model:
             parts |= record.__pydantic_private__ or {}
             parts |= {EXTRA + name: part for name, part in (record.model_extra or {}).items()}

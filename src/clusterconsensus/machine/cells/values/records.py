@@ -51,6 +51,8 @@ def record_form(tag: int, kind: RecordClass) -> Form:
             return tree
         if not all(map(kind.accepts, parts)):
             raise UnstorableError(f"a {kind.cls.__name__} must have nothing but its fields")
+        if kind.is_open:  # a constant would not notice another value of such an attribute
+            writer.note_mutable(record)
         return [*tree, {name: writer.tree(part) for name, part in parts.items()}]
 
     def build(tree: Tree, reader: Reading, record: Any = None) -> Any:
@@ -60,7 +62,7 @@ def record_form(tag: int, kind: RecordClass) -> Form:
 
     functions: tuple[Any, Any] = (flatten, build)
     if kind.is_tuple:
-        functions = tuple_shortcuts(tag, kind, flatten)
+        functions = functions if kind.has_dict else tuple_shortcuts(tag, kind, flatten)
     elif base := next(filter(BUILT_INS.__contains__, kind.cls.__mro__), None):
         functions = (partial(_refuse_subclass, base), build)
     elif kind.is_simple:
@@ -82,7 +84,10 @@ def assemble_stored(
         if not kind.accepts(name):
             del parts[name]
             reader.loss = loss_of(kind.cls.__name__, name.removeprefix(EXTRA))
-    return kind.assemble(parts, unset, record)
+    record = kind.assemble(parts, unset, record)
+    if kind.is_open:
+        reader.watch(vars(record), kind.caches)
+    return record
 
 
 def loss_of(owner: str, field: str) -> str:

@@ -20,7 +20,7 @@ from clusterconsensus.machine.cells.values.record_classes import (
 
 
 def tuple_shortcuts(tag: int, kind: RecordClass, general: Any) -> tuple[Any, Any]:
-    """Return the two functions of a named tuple."""
+    """Return the two functions of a named tuple without a dict."""
     cls = kind.cls
     required = [kind.fields.index(name) for name in kind.required]
 
@@ -28,8 +28,6 @@ def tuple_shortcuts(tag: int, kind: RecordClass, general: Any) -> tuple[Any, Any
         for position in required:
             if record[position] is None:
                 return general(record, writer)
-        if kind.has_dict and vars(record):
-            return general(record, writer)
         return [tag, *writer.trees(record)]
 
     return flatten, lambda tree, reader: tuple.__new__(cls, reader.values(tree[1:]))
@@ -91,6 +89,9 @@ def generated_shortcuts(tag: int, kind: RecordClass, flatten: Any, build: Any) -
         }.items():
             writes.append(_assignment(kind, name, value, names))
         checks.append(f"record.{EXTRAS}")
+    if kind.is_open:
+        names["caches"] = kind.caches
+        writes.append("reader.watch(record.__dict__, caches)")
     source = _SOURCE.format(
         tag=tag,
         size=len(parts) + 1,
