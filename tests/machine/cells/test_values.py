@@ -10,7 +10,8 @@ from clusterconsensus import Machine, SettingsError, Table
 from clusterconsensus.machine.cells.engine import Engine
 from clusterconsensus.machine.cells.stored.trees import FIRST_CLASS_TAG
 from clusterconsensus.machine.cells.values.built_ins import BUILT_INS
-from tests.machine.cells.kit import Members, check_invariants, class_of, copy_of
+from clusterconsensus.machine.cells.values.plain_writer import PlainWriter
+from tests.machine.cells.kit import Members, check_invariants, class_of, copy_of, module_of
 from tests.machine.declared_types import declared, random_form, shown, single_forms, wreck
 from tests.support.searches import how_many
 
@@ -234,6 +235,48 @@ def test_value_that_cannot_be_stored_fails_its_call_without_writes(members, code
     with pytest.raises(TypeError, match=UNSTORABLE[code]):
         members.run(f"self.patches.append({{'status': 'new'}})\n{code}")
     assert members.last.writes == b""
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("code", UNSTORABLE)
+def test_value_that_cannot_be_stored_fails_a_direct_call_too(code):
+    app = App()
+    with pytest.raises(TypeError, match=UNSTORABLE[code]):
+        app.run(f"self.patches.append({{'status': 'new'}})\n{code}")
+    assert vars(app) == vars(App())
+
+
+def test_direct_call_can_copy_a_none_that_the_test_has_stored():
+    app = App()
+    app.run("self.orders[1] = Order('tea')")
+    app.orders[1].item = None
+    app.run("self.orders[2] = replace(self.orders[1], count=2); self.orders[1].count = 3")
+    assert [(each.item, each.count) for each in app.orders.values()] == [(None, 3), (None, 2)]
+    with pytest.raises(TypeError, match=r"Order\.count must not be None"):
+        app.run("self.orders[1].count = None")
+
+
+def test_direct_call_checks_its_arguments_but_no_older_immutable_value(monkeypatch):
+    module = module_of("""
+        @dataclass(frozen=True)
+        class Sale:
+            number: int
+
+        class Shop(Machine):
+            sales: list[Sale] = [Sale(n) for n in range(100)]
+            rows: Table[int, list[Sale]] = {n: [Sale(n)] for n in range(100)}
+
+            def add(self, sales: list[Sale]) -> None:
+                self.sales += sales
+                self.rows[0] = sales
+    """)
+    shop = module.Shop()
+    with pytest.raises(TypeError, match=r"Sale\.number must not be None"):
+        shop.add([module.Sale(None)])
+    visited = []
+    monkeypatch.setattr(PlainWriter, "tree", lambda _, value: visited.append(value))
+    shop.add([module.Sale(-1)])
+    assert set(visited) == {module.Sale(-1)}
 
 
 @pytest.mark.parametrize("value", ["RushOrder('tea')", "Order(None)"])

@@ -31,7 +31,7 @@ def erase(replica: Replica, version: int) -> Iterator[bytes]:
             yield from _erase_attribute(replica, name)
     has_retired_fields = any(each.drops_retired for each in replica.binding.conversions.values())
     for name in layout.attributes:
-        if has_retired_fields or name in replica.with_typed_dicts:
+        if has_retired_fields or name in replica.description.with_typed_dicts:
             yield from _erase_fields(replica, version, name)
     yield catalog_batch(replica, {ERASED_KEY: pack(True)})
 
@@ -73,7 +73,7 @@ def _delete_retired_keys(replica: Replica, values: list[Any], place: int) -> Non
     """Delete those of each ``TypedDict``, which decoding keeps."""
     description = replica.description
     seen: dict[tuple[int, int], Any] = {}
-    for value in values if replica.with_typed_dicts else ():
+    for value in values if replica.description.with_typed_dicts else ():
         for typed, fields, cls in typed_dicts_in(description, value, place, seen):
             for key in [each for each in typed if each not in fields and type(each) is str]:
                 if retires(description.layout.retired, cls, key):

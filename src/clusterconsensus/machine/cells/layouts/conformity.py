@@ -89,8 +89,3 @@ def typed_dicts_in(
             option = description.layout.places[own_place][position]
             if option.name == TYPED_DICT:
                 yield part, option.parts, description.types[own_place][position]
-
-
-def has_typed_dicts(description: Description, place: int) -> bool:
-    """Return whether the values in a place can have a ``TypedDict``."""
-    return any(each.name == TYPED_DICT for each in description.options_within([place]))

@@ -140,6 +140,15 @@ class Description:
         return place == ANY or type(None) in self.types[place]
 
     @cached_property
+    def with_typed_dicts(self) -> set[str]:
+        """The attributes that can hold a ``TypedDict``."""
+        return {
+            name
+            for name, place in self.layout.attributes.items()
+            if any(each.name == TYPED_DICT for each in self.options_within([place]))
+        }
+
+    @cached_property
     def defaults(self) -> list[dict[str, tuple[Any, Any]]]:
         """For each class, two values of each field's default. They differ unless it is constant."""
         return [dict(_defaults_of(cls)) for cls in self.classes]

@@ -32,6 +32,13 @@ def attribute_of(section: str, key: Any) -> str:
     return str(key) if section == ATTRIBUTES else section
 
 
+def by_attribute(roots: Roots) -> dict[str, Roots]:
+    """Group some roots by the attribute to which they belong."""
+    tables = {name: {name: rows} for name, rows in roots.items() if name != ATTRIBUTES}
+    values = roots.get(ATTRIBUTES, {})
+    return {**tables, **{name: {ATTRIBUTES: {name: values[name]}} for name in values}}
+
+
 class Checkout:
     """The working objects of one transaction. Nothing else can reach them."""
 

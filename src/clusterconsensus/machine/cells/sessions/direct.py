@@ -1,9 +1,10 @@
 """Runs a method of a machine that no member owns, as in a unit test.
 
 The machine keeps ordinary objects, so the test can hold and change its rows. Each call is a
-savepoint, and nothing is encoded.
+savepoint, and ends with a dry run of the encoding.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -14,12 +15,14 @@ from clusterconsensus.machine.cells.indexing.rules import enforce, enforce_repla
 from clusterconsensus.machine.cells.indexing.tables import TableIndex
 from clusterconsensus.machine.cells.sessions.calls import EVERY_CALL, Attempts, Call, shared_table
 from clusterconsensus.machine.cells.sessions.declaration import Declaration, declaration_of
+from clusterconsensus.machine.cells.sessions.dry_run import dry_run_of
 from clusterconsensus.machine.cells.sessions.results import without_views
 from clusterconsensus.machine.cells.sessions.savepoints import Savepoint
 from clusterconsensus.machine.cells.sessions.views import WorkingTable, empty_like, working_table
+from clusterconsensus.machine.cells.stored.store import ATTRIBUTES
 from clusterconsensus.machine.indexes.definition import LEFT_OUT, Definition
 from clusterconsensus.machine.indexes.entries import Entries
-from clusterconsensus.machine.table_views import VIEW_IN_VALUE, VIEWED, is_view
+from clusterconsensus.machine.table_views import VIEWED
 from clusterconsensus.state import NEWEST, NO_DRAWS, Context, draws_of, rewind
 
 FEW_ROWS = 200
@@ -32,11 +35,11 @@ _OBJECT_COST = 100
 
 
 class _OwnRows:
-    """The rows of a plain dict."""
+    """The rows of a plain dict. Those that a call uses are added to ``loaded``."""
 
-    def __init__(self, rows: dict[Any, Any]) -> None:
+    def __init__(self, rows: dict[Any, Any], loaded: dict[Any, Any]) -> None:
         self.keys = rows
-        self.load = rows.__getitem__
+        self.load: Callable[[Any], Any] = lambda key: loaded.setdefault(key, rows[key])
 
     def begin_scan(self) -> None:
         """Do nothing, since all keys are readable."""
@@ -95,6 +98,8 @@ class _DirectCall(Call):
         super().__init__(declaration, machine, version or 1, level, attempts)
         self.costs: dict[str, int] = {}
         """By attribute, the work with which a member would load and store it whole."""
+        self._loaded: defaultdict[str, dict[Any, Any]] = defaultdict(dict)
+        """The rows and attributes that the machine has handed out, by section and key."""
 
     def open(self, name: str) -> Any:
         """Return an attribute that the scope lacks, and note its cost."""
@@ -107,8 +112,9 @@ class _DirectCall(Call):
     def _load(self, name: str) -> Any:
         value = self._values[name]
         if name not in self.tables or type(value) not in VIEWED:
+            self._loaded[ATTRIBUTES][name] = value
             return value
-        return working_table(name, self, _OwnRows(value), empty_like(value))
+        return working_table(name, self, _OwnRows(value, self._loaded[name]), empty_like(value))
 
     def _stored_index(self, definition: Definition) -> tuple[Entries, Callable[[Any], bytes]]:
         built = self._indexes[definition.table].built
@@ -123,13 +129,24 @@ class _DirectCall(Call):
         ]
         return [key for each in shared if savepoint.has_changed(each) for key in holders[each]]
 
-    def check(self) -> Callable[[], None]:
-        """Raise if the call's changes are refused. Return the function that commits them."""
+    def check(self, argument_count: int) -> Callable[[], None]:
+        """Raise if the call's changes are refused. Return the function that commits them.
+
+        ``argument_count`` is the number of objects that the savepoint had before the method ran.
+        """
         for name in self._indexes:
             self._current(name)  # a row may have changed through another attribute
         values, views, assigned = self.final_attributes()
-        if views or assigned or self.overlays:
-            self._check_tables(values, views, assigned)
+        roots = {name: each.draft.rows for name, each in views.items()} | assigned
+        roots[ATTRIBUTES] = values
+        dry_run = dry_run_of(self.declaration)
+        seen = dry_run.check(roots, self._loaded, self.savepoints[0], argument_count)
+        for name, each in views.items():
+            dry_run.check_keys(name, each.draft.added)
+        for name, table in assigned.items():
+            if id(table) in seen:
+                raise shared_table(name)
+            dry_run.check_keys(name, table)
         values |= {name: each.copy() for name, each in assigned.items()}
         for name, indexes in self._indexes.items():
             if name in views and not views[name].is_cleared:
@@ -139,20 +156,6 @@ class _DirectCall(Call):
                 new = TableIndex(self.declaration.indexes[name], rows.items(), keeps_entries=True)
                 enforce_replacement(indexes.built, new, rows, self.version)
         return lambda: self._commit(values, views)
-
-    def _check_tables(
-        self, values: dict[str, Any], views: dict[str, WorkingTable], assigned: dict[str, Any]
-    ) -> None:
-        """Raise ``TypeError`` if a value holds a view, or the dict that was assigned to a table."""
-        reached = Savepoint(self.declaration)
-        reached.save(values.values())
-        for rows in (*assigned.values(), *(each.draft.rows for each in views.values())):
-            reached.save(rows.values())
-        if any(map(is_view, reached.unknown)):
-            raise TypeError(VIEW_IN_VALUE)
-        for name in assigned:
-            if id(assigned[name]) in reached.saved:
-                raise shared_table(name)
 
     def _enforce(self, table: str, view: WorkingTable) -> None:
         for definition in self.declaration.indexes[table]:
@@ -215,13 +218,14 @@ def run_directly(
             with call.savepoint([*args[1:], *named.values()]) as savepoint:
                 if savepoint.unknown:  # such as an iterator, which a second attempt would lack
                     attempts.protected = EVERY_CALL
+                argument_count = len(savepoint.saved)
                 result = function(*args, **named)
                 if call.opened and isinstance(result, Iterator):  # it may still need a view
                     result = iter(without_views(list(result)))
                 result = without_views(result)
                 if attempts.failed:
                     raise _RepeatError
-                commit = call.check()
+                commit = call.check(argument_count)
                 result = finish(result) if finish else result
             commit()
             return result

@@ -4,11 +4,18 @@ None has no identity, so a copy cannot be told from a new one. It counts as a co
 loaded a forbidden None from a field of the same name.
 """
 
+from collections.abc import Mapping
 from typing import Any
 
 from clusterconsensus.machine.cells.layouts.conformity import typed_dicts_in
+from clusterconsensus.machine.cells.layouts.description import Description
 from clusterconsensus.machine.cells.layouts.layout import VALUE
-from clusterconsensus.machine.cells.sessions.checkout import Checkout, Roots, attribute_of
+from clusterconsensus.machine.cells.sessions.checkout import (
+    Checkout,
+    Roots,
+    attribute_of,
+    by_attribute,
+)
 from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.stored.store import ATTRIBUTES
 from clusterconsensus.machine.cells.values.forms import UnstorableError
@@ -25,26 +32,35 @@ def check_nulls(
     stored = pristine.encode(stored_roots, reuses_constants=False).writer.nones
     if new := found.keys() - stored.keys() - _outside_records(replica, stored_roots).keys():
         field = min(new)
-        raise UnstorableError(
-            f"{_holder(replica, checkout, roots, field)} cannot be stored: {found[field]}.{field} "
-            "must not be None. To allow that, add '| None' to its annotation"
-        )
+        raise forbidden_none(_holder(replica, checkout, roots, field), found[field], field)
+
+
+def forbidden_none(holder: str, owner: str, field: str) -> UnstorableError:
+    """Return the error for a new None in a field of some owner, within an attribute."""
+    return UnstorableError(
+        f"{holder} cannot be stored: {owner}.{field} must not be None. To allow that, add "
+        "'| None' to its annotation"
+    )
 
 
 def _outside_records(replica: Replica, roots: Roots) -> dict[str, str]:
+    owner = replica.declaration.name
+    return nones_outside_records(owner, replica.description, replica.initial, roots)
+
+
+def nones_outside_records(
+    owner: str, description: Description, initial: Mapping[str, Any], roots: Roots
+) -> dict[str, str]:
     """Return the owner of each attribute, or key of a ``TypedDict``, that is wrongly None."""
-    description = replica.description
     places = description.layout.attributes
     found = {}
     for name, value in roots[ATTRIBUTES].items() if ATTRIBUTES in roots else ():
-        if value is None and not (
-            description.allows_none(places[name]) or replica.initial[name] is None
-        ):
-            found[name] = replica.declaration.name
+        if value is None and not (description.allows_none(places[name]) or initial[name] is None):
+            found[name] = owner
     seen: dict[tuple[int, int], Any] = {}
-    for section, values in roots.items() if replica.with_typed_dicts else ():
+    for section, values in roots.items() if description.with_typed_dicts else ():
         for key, value in values.items():
-            if (name := attribute_of(section, key)) not in replica.with_typed_dicts:
+            if (name := attribute_of(section, key)) not in description.with_typed_dicts:
                 continue
             place = places[name] if section == ATTRIBUTES else description.row_place(name, VALUE)
             for typed, fields, cls in typed_dicts_in(description, value, place, seen):
@@ -60,15 +76,7 @@ def _outside_records(replica: Replica, roots: Roots) -> dict[str, str]:
 def _holder(replica: Replica, checkout: Checkout, roots: Roots, field: str) -> str:
     """Return the attribute that has a None in a field, as in ``Shop.orders``."""
     owner = replica.declaration.name
-    groups: dict[str, Roots] = {
-        name: {name: rows} for name, rows in roots.items() if name != ATTRIBUTES
-    }
-    groups |= {
-        name: {ATTRIBUTES: {name: value}} for name, value in roots.get(ATTRIBUTES, {}).items()
-    }
-    for name, some in groups.items():
-        if field in checkout.encode(some, ()).writer.nones or field in _outside_records(
-            replica, some
-        ):
+    for name, some in by_attribute(roots).items():
+        if field in checkout.encode(some, ()).writer.nones | _outside_records(replica, some):
             return f"{owner}.{name}"
     return f"a shared record of {owner}"

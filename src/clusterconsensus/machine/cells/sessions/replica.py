@@ -7,7 +7,6 @@ from typing import Any
 from clusterconsensus.machine.cells.indexing.upkeep import Indexes
 from clusterconsensus.machine.cells.layouts.binding import Binding
 from clusterconsensus.machine.cells.layouts.catalog import CATALOG_KEY, ERASED_KEY
-from clusterconsensus.machine.cells.layouts.conformity import has_typed_dicts
 from clusterconsensus.machine.cells.layouts.description import Description
 from clusterconsensus.machine.cells.sessions.declaration import Declaration
 from clusterconsensus.machine.cells.sessions.views import empty_like
@@ -50,11 +49,6 @@ class Replica:
         self.machine = machine
         self.initial = initial
         self.store = store
-        places = description.layout.attributes
-        self.with_typed_dicts = {
-            name for name in places if has_typed_dicts(description, places[name])
-        }
-        """The attributes that can hold a ``TypedDict``."""
         self._bind()
         self.indexes = Indexes(declaration.indexes, store, self.source)
 

@@ -6,7 +6,8 @@ the parts of all that this object reaches. It protects only working objects, nev
 
 from array import array
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from itertools import chain
 from operator import is_
@@ -64,10 +65,28 @@ class Savepoint:
         return len(now) != len(parts) or not all(map(is_, now, parts, strict=True))
 
     def undo(self) -> None:
-        """Restore the changed objects. Sets and dicts come last if they hash other objects."""
-        changed = [self.saved[each] for each in reversed(self.saved) if self.has_changed(each)]
-        for value, parts in sorted(changed, key=lambda each: _hashes_objects(*each)):
-            _restore(value, parts)
+        """Restore the changed objects."""
+        _restore_all(self._changed())
+
+    @contextmanager
+    def undone(self) -> Iterator[None]:
+        """Restore the changed objects only for a block."""
+        changed = self._changed()
+        present = [(value, _parts_of(value)) for value, _ in changed]
+        try:
+            _restore_all(changed)
+            yield
+        finally:
+            _restore_all(present)
+
+    def _changed(self) -> list[tuple[Any, list[Any]]]:
+        return [self.saved[each] for each in reversed(self.saved) if self.has_changed(each)]
+
+
+def _restore_all(saved: list[tuple[Any, list[Any]]]) -> None:
+    """Give some objects their parts. Sets and dicts come last if they hash other objects."""
+    for value, parts in sorted(saved, key=lambda each: _hashes_objects(*each)):
+        _restore(value, parts)
 
 
 def _are_flat(parts: list[Any], atoms: frozenset[type]) -> bool:
