@@ -391,3 +391,50 @@ def test_constant_that_a_call_moves_into_an_erased_row_loses_its_retired_field(m
     members.run("self.rows[0] = self.rows.pop(1)")
     members.erase()
     assert b"secret" not in b"".join(engine.snapshot())
+
+
+def enum_of(base, members):
+    lines = "".join(f"    {each}\n" for each in members)
+    return version(f"from enum import EJECT, IntFlag\nclass Row({base}):\n{lines}")
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("base", "edits", "written"),
+    [
+        ("Enum", [["A = 1"]], "Row.B"),
+        ("Enum", [["A = 1", "_missing_ = classmethod(lambda cls, _: cls.A)"]], "Row.B"),
+        ("Flag", [["A = 1"]], "Row.A | Row.B"),
+        ("Flag, boundary=EJECT", [["A = 1"]], "Row.A | Row.B"),
+        ("Enum", [["A = 1"], ["A = 1", "C = 2"]], "Row.B"),
+        ("IntFlag", [["A = 1"], ["A = 1", "C = 2"]], "Row.A | Row.B"),
+    ],
+)
+def test_removed_member_that_an_old_master_writes_is_refused_by_the_new_class(base, edits, written):
+    members = Members(enum_of(base, ["A = 1", "B = 2"]), 1)
+    old = members.master
+    members.run("self.rows[1] = Row.A")
+    for each in edits:
+        new = members.deploy(enum_of(base, each))
+        members.run("self.rows[2] = Row.A")
+    members.master = old
+    members.run(f"self.rows[3] = {written}")
+    members.master = new
+    for use in (lambda: new.state.rows[3], lambda: members.run("self.rows[4] = self.rows[3]")):
+        with pytest.raises(UnreadableError, match=r"stored [23]"):
+            use()
+    assert members.run("result = self.rows[1] is self.rows[2] is Row.A")
+    assert members.last.writes == b""
+    members.master = old
+    assert members.run(f"result = list(self.rows.values()) == [Row.A, Row.A, {written}]")
+
+
+def test_old_class_does_not_take_a_new_member_for_the_removed_one_with_its_value():
+    members = Members(enum_of("Enum", ["A = 1", "B = 2"]), 1)
+    old = members.master
+    for each in (["A = 1"], ["A = 1", "C = 2"]):
+        members.run("pass")
+        members.deploy(enum_of("Enum", each))
+    members.run("self.rows[1] = Row.C")
+    with pytest.raises(UnreadableError, match=r"another member than Row\.B"):
+        old.state.rows[1]

@@ -166,7 +166,7 @@ FROZEN = {
     "Struct": "class Item(Struct, frozen=True, dict=True):\n    text: str\n",
     "model": "class Item(BaseModel, frozen=True):\n    text: str\n",
     "tuple": "class Base(NamedTuple):\n    text: str\nclass Item(Base):\n    pass\n",
-    "subclass": "@dataclass(frozen=True)\nclass Base:\n    text: str\nclass Item(Base):\n    pass\n",
+    "subclass": "@dataclass(frozen=True)\nclass Base:\n    text: str\nclass Item(Base):\n    ...\n",
 }
 IN_CONSTANTS = [
     "[Item(text='x' * 1020)]",

@@ -6,10 +6,15 @@ from typing import Any
 
 from clusterconsensus.codec.records import origin_of
 from clusterconsensus.machine.cells.layouts.catalog import decode_catalog, encode_catalog
-from clusterconsensus.machine.cells.layouts.conversions import Conversion, unreadable_form
+from clusterconsensus.machine.cells.layouts.conversions import (
+    Conversion,
+    other_enum_form,
+    unreadable_form,
+)
 from clusterconsensus.machine.cells.layouts.description import Description
 from clusterconsensus.machine.cells.layouts.matching import (
     add_layout,
+    codes_that_differ,
     moved_code,
     narrowed_places,
     swapped_name,
@@ -139,6 +144,9 @@ class Binding:
                 "keep that class in its place, and move the data to a new field or attribute"
             )
         number = self._numbers[shape.lineage]
+        own = self._catalog.shape(self._own.tags[number])
+        if number not in self._description.records:
+            return other_enum_form(own_forms[self._own.tags[number]], codes_that_differ(shape, own))
         names = {}
         retired = set()
         for old, old_tag in reversed(versions):
@@ -149,7 +157,6 @@ class Binding:
                     or f"{old.name}.{name}" in self._own.layout.retired
                 ):
                     retired.add(key)
-        own = self._catalog.shape(self._own.tags[number])
         kind = self._description.records[number]
         self.conversions[tag] = Conversion(shape, own, kind, names, retired)
         return self.conversions[tag].form
@@ -162,7 +169,8 @@ class Binding:
             conversion = binding.conversions.get(tag)
             number = binding._numbers.get(lineage)
             fills = conversion and list(conversion.fills.values())
-            return number, lineage in binding._conflicts, fills
+            own = None if number is None else binding._catalog.shape(binding._own.tags[number])
+            return number, lineage in binding._conflicts, fills, own and own.reuses
 
         return all(reading(self, tag) == reading(other, tag) for tag in other.stored_tags)
 

@@ -30,6 +30,8 @@ class TreeShape(Struct, array_like=True):
     has_identity: bool
     fills: dict[str, bytes] = {}
     """By id, the encoded values of fields that only other shapes have."""
+    reuses: list[tuple[str, int]] = []
+    """For an enum, each value that has passed to another member, and in which shape it did."""
 
 
 class LoggedLayout(Struct, array_like=True):

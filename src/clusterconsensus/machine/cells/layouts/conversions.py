@@ -1,6 +1,7 @@
 """The forms with which a class reads the trees of other versions. They never write."""
 
 from collections.abc import Collection
+from enum import Flag
 from typing import Any, NoReturn
 
 from clusterconsensus.machine.cells.layouts.catalog import TreeShape
@@ -19,6 +20,24 @@ def unreadable_form(reason: str) -> Form:
 
     def build(*_: object) -> NoReturn:
         raise UnreadableError(reason)
+
+    return Form(Role.SCALAR, _never_written, build)
+
+
+def other_enum_form(own: Form, codes: Collection[str]) -> Form:
+    """Return the form for another shape of an enum, in which some values mean other members."""
+
+    def build(tree: Tree, reader: Reading) -> Any:
+        reader.is_converted = True
+        member = own.build(tree, reader)
+        for each in (member, *(member if isinstance(member, Flag) else ())):
+            if repr(each.value) in codes:
+                name = type(member).__name__
+                raise UnreadableError(
+                    f"the stored {each.value!r:.80} means another member than {name}.{each.name}: "
+                    "keep both members, each with a value of its own"
+                )
+        return member
 
     return Form(Role.SCALAR, _never_written, build)
 

@@ -143,6 +143,9 @@ def _tag_of(
         return catalog.add_shape(TreeShape(lineage, new.fields, new.has_mask, new.has_identity))
     latest, tag = versions[0]
     shape = catalog.shape(tag)
+    if new.family == "enum":
+        reuses = [(code, len(catalog.shapes)) for code in _reused_codes(versions, new)]
+        return catalog.add_shape(replace(shape, reuses=shape.reuses + reuses)) if reuses else tag
     ids = _field_ids(catalog, versions, new, is_retired)
     if (ids, new.has_mask, new.has_identity) == (shape.fields, shape.has_mask, shape.has_identity):
         return tag
@@ -156,6 +159,27 @@ def _tag_of(
         if each not in ids and not is_retired(names.get(each, each))
     }
     return catalog.add_shape(TreeShape(lineage, ids, new.has_mask, new.has_identity, fills))
+
+
+def _reused_codes(versions: list[tuple[ClassLayout, int]], new: ClassLayout) -> list[str]:
+    """Return the values that an enum gives to new members, after others with them were removed.
+
+    A class that still has such a member may become master again, so the two need different tags.
+    """
+    added = {code: name for name, code in new.codes.items() if not new.is_flag or _is_bit(code)}
+    for code in versions[0][0].codes.values():
+        added.pop(code, None)
+    earlier = [each for old, _ in versions for each in old.codes.items()]
+    return sorted({code for name, code in earlier if added.get(code, name) != name})
+
+
+def _is_bit(code: str) -> bool:
+    return code.isdigit() and int(code).bit_count() == 1
+
+
+def codes_that_differ(one: TreeShape, other: TreeShape) -> set[str]:
+    """Return the values that stand for different members in two shapes of an enum."""
+    return {code for code, _ in set(one.reuses) ^ set(other.reuses)}
 
 
 def _field_ids(
@@ -253,7 +277,7 @@ def moved_code(old: ClassLayout, new: ClassLayout) -> str:
     names = {code: name for name, code in new.codes.items()}
     for name, code in old.codes.items() if new.family in ("enum", "tuple") else ():
         reader = names.get(code, name)
-        is_bit = new.is_flag and code.isdigit() and int(code).bit_count() == 1
+        is_bit = new.is_flag and _is_bit(code)
         if is_bit and code not in names and name in new.codes:  # an IntFlag accepts unnamed bits
             return f"stored flags would lose {new.name}.{name}: give it its previous value, {code}"
         if reader != name and (name in new.codes or reader in old.codes):

@@ -44,7 +44,7 @@ def _member(cls: type[Enum], value: Any) -> Enum:
         member = cls(value)
     except ValueError:
         member = None
-    if member is None or member.value != value:
+    if not isinstance(member, cls) or member.value != value:
         raise UnreadableError(f"{cls.__name__} has no member for the stored {value!r:.80}: add it")
     return member
 
