@@ -1,5 +1,7 @@
 """Queries and the application's own instance read the state, and cannot change it."""
 
+from itertools import count
+
 import msgspec
 import pytest
 
@@ -125,16 +127,38 @@ def test_checks_of_a_large_query_take_a_hundredth_of_the_time(members, monkeypat
     def check(self, used):
         nonlocal now
         now += 1
-        checked.append(set(used["users"]))
+        checked.append(set(used.get("users", ())))
         return True
 
     monkeypatch.setattr(cache.Cache, "is_intact", check)
     engine._queries._clock = lambda: now
-    for now in range(0, 250, 25):  # noqa: B007 (the clock reads it)
+    for now in range(0, 500, 25):  # noqa: B007 (the clock reads it)
         engine.read(lambda app: sum(1 for _ in app.users.values()))
-    assert len(checked) == 3
+    assert len(checked) == 1 + 2 + 2
     assert max(map(len, checked)) <= queries.SAMPLE_ROWS
-    assert set().union(*checked) == set(engine.state.users)
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("key", [3, 4, 150, 299])
+def test_unchecked_change_of_a_row_is_found_by_the_checks_of_other_queries(members, key):
+    members.run("self.users.update({n: User(str(n)) for n in range(3, 300)})")
+    engine = members.follower
+    engine._queries._clock = count().__next__
+
+    def scan(app):
+        if spoils:
+            app.users[key].name = "spoiled"
+        return [each.name for each in app.users.values()]
+
+    spoils = False
+    names = engine.read(scan)
+    spoils = True
+    assert "spoiled" in engine.read(scan)
+    spoils = False
+    engine._queries._clock = lambda: 1000
+    for _ in range(40):
+        engine.read(lambda app: [app.users[each].name for each in range(200, 240)])
+    assert engine._queries._cache.section("users")[key].name == names[key - 1]
 
 
 def test_cache_keeps_a_scan_but_only_some_single_rows_and_nothing_unused(members, monkeypatch):

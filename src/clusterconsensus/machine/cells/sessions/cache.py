@@ -5,7 +5,8 @@ So a query that changes one can mislead only the later queries of its own member
 """
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from itertools import chain, islice, repeat
 from typing import Any
 
 from clusterconsensus.machine.cells.sessions.checkout import Roots
@@ -51,6 +52,7 @@ class Cache:
         self._sections: dict[str, CachedSection] = {}
         self._others: deque[tuple[CachedSection, Any]] = deque()
         self._written_objects: set[int] = set()
+        self._round: Iterator[tuple[str, Any]] = iter(())
 
     def section(self, name: str) -> CachedSection:
         """Return the cached values of a section."""
@@ -132,6 +134,19 @@ class Cache:
                 pending += [(OBJECTS, each) for each in objects]
                 pending += [(CONSTANTS, each) for each in constants]
         return size
+
+    def next_in_turn(self, count: int) -> Roots:
+        """Return up to a number of cached values. Successive calls return them all, in rounds."""
+        addresses = list(islice(self._round, count))
+        if not addresses:
+            keys = [zip(repeat(name), list(cached)) for name, cached in self._sections.items()]
+            self._round = chain.from_iterable(keys)
+            addresses = list(islice(self._round, count))
+        found: dict[str, dict[Any, Any]] = {}
+        for name, key in addresses:
+            if key in self._sections.get(name, ()):
+                found.setdefault(name, {})[key] = self._sections[name][key]
+        return found
 
     def is_intact(self, used: Roots) -> bool:
         """Return whether some cached values still equal their cells."""

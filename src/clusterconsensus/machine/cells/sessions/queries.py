@@ -16,11 +16,14 @@ from clusterconsensus.util.clock import steady_seconds
 SMALL_BYTES = 256
 """A query that uses up to this many bytes of cells is always checked."""
 SMALL_ROWS = 16
-"""A query that is not due for a check notes up to this many rows of a table."""
+"""A query notes only this many rows of a table, unless it is checked thoroughly."""
+SAMPLE_ROWS = 1000
+"""The first run of a query is checked thoroughly, which covers up to this many rows of a table."""
 PAUSE_FACTOR = 100
 """A larger query is checked again after this many times the duration of its last check."""
-SAMPLE_ROWS = 1000
-"""Such a check covers this many rows of a table, and the next check covers others."""
+ROWS_IN_TURN = 8
+"""Such a check covers the noted values, this many others, and a hundredth of the scanned rows.
+All cached values take turns as those others, so any change is found in the end."""
 _MAX_FUNCTIONS = 4096
 
 
@@ -45,11 +48,12 @@ class _CachedRows:
 
     def begin_scan(self) -> None:
         self._query.replica.check_keys(self._name)
+        self._query.scanned_count = max(self._query.scanned_count, len(self.keys))
         if len(self.keys) > SMALL_ROWS:
             self._stop_noting()
 
     def _stop_noting(self) -> None:
-        if not self._query.is_due:
+        if not self._query.is_thorough:
             self._query.is_noted = False
             self.load = self._cached.__getitem__
 
@@ -72,12 +76,16 @@ class _Closed(Mapping[Any, Any]):
 class _Query(Read):
     """One run of a query, on a new instance of the class."""
 
-    def __init__(self, replica: Replica, cache: Cache, *, is_due: bool, is_repeated: bool) -> None:
+    def __init__(
+        self, replica: Replica, cache: Cache, *, is_thorough: bool, is_repeated: bool
+    ) -> None:
         super().__init__(replica)
         self.cache = cache
         self.is_repeated = is_repeated
-        self.is_due = is_due or is_repeated
-        """Whether it is checked whatever its size."""
+        self.is_thorough = is_thorough or is_repeated
+        """Whether it notes all that it uses, and is checked whatever its size."""
+        self.scanned_count = 0
+        """The number of rows in the largest table that it has scanned."""
         self.used: dict[str, dict[Any, Any]] = {}
         self.is_noted = True
         """Whether ``used`` has all that it has used."""
@@ -130,7 +138,6 @@ class Queries:
         """For each function, the time from which its next large run is checked."""
         self._offenders: set[object] = set()
         """The functions that have changed the cache. They are always checked."""
-        self._check_count = 0
         self._drop_cache()
 
     def _drop_cache(self) -> None:
@@ -161,12 +168,14 @@ class Queries:
         """
         original = getattr(function, "__wrapped__", function)
         key = getattr(original, "__code__", type(original))  # the same for each run of a lambda
-        is_due = key not in self._due or key in self._offenders or self._clock() >= self._due[key]
+        is_thorough = key not in self._due or key in self._offenders
         # An earlier query may have made the change, so a query is blamed only on a new cache.
         for is_repeated in (False, True):
             if not self._cache.begin_query():
                 self._drop_cache()
-            query = _Query(self._replica, self._cache, is_due=is_due, is_repeated=is_repeated)
+            query = _Query(
+                self._replica, self._cache, is_thorough=is_thorough, is_repeated=is_repeated
+            )
             try:
                 result = finish(function(query.machine), query.machine)
             except BaseException as error:
@@ -189,13 +198,13 @@ class Queries:
             is_intact &= len(value) == size
         if is_intact and query.is_noted and cache.size_of(query.used, SMALL_BYTES) <= SMALL_BYTES:
             is_intact = cache.is_intact(query.used)
-        elif is_intact and query.is_due:
+        elif is_intact and (query.is_thorough or self._clock() >= self._due.get(key, 0)):
             began = self._clock()
-            self._check_count += 1
             is_whole = key in self._offenders or query.is_repeated
-            is_intact = cache.is_intact(
-                query.used if is_whole else _sample(query.used, self._check_count)
-            )
+            is_intact = cache.is_intact(query.used if is_whole else _sample(query.used))
+            if is_intact and not query.is_thorough:
+                count = ROWS_IN_TURN + query.scanned_count // 100
+                is_intact = cache.is_intact(cache.next_in_turn(count))
             if len(self._due) >= _MAX_FUNCTIONS:
                 self._due.clear()
             self._due[key] = began + PAUSE_FACTOR * (self._clock() - began)
@@ -205,10 +214,9 @@ class Queries:
         return is_intact
 
 
-def _sample(used: dict[str, dict[Any, Any]], number: int) -> dict[str, dict[Any, Any]]:
-    """Return evenly spread values of each section. Successive numbers select others."""
-    steps = {name: len(values) // SAMPLE_ROWS + 1 for name, values in used.items()}
+def _sample(used: dict[str, dict[Any, Any]]) -> dict[str, dict[Any, Any]]:
+    """Return evenly spread values of each section."""
     return {
-        name: dict(islice(used[name].items(), number % step, None, step))
-        for name, step in steps.items()
+        name: dict(islice(values.items(), 0, None, len(values) // SAMPLE_ROWS + 1))
+        for name, values in used.items()
     }
