@@ -172,6 +172,23 @@ class Trial:
             self._call()
         self._compare()
 
+    def try_a_field(self):
+        """Add a field, edit its default, and remove it, before any call has rewritten the rows.
+
+        Single edits hardly ever get there, since most calls rewrite all rows.
+        """
+        for default in (self.rng.randrange(2), self.rng.randrange(2), None):
+            version = copy.deepcopy(self.versions[self.members.master])
+            version.number, version.is_careful = len(self.history) + 1, default is not None
+            version.fields["tried"] = default
+            if default is None:
+                del version.fields["tried"]
+            self._deploy(version)
+            self.members.master = self.members.all[-1]
+            self._attempt("look", -1)
+        self._call()
+        self._compare()
+
     def _retire_alike(self, engine):
         return self.versions[engine].retired >= self.versions[self.members.master].retired
 
@@ -272,6 +289,7 @@ def compare(seed, step_count):
     trial = Trial(seed)
     for _ in range(step_count):
         trial.step()
+    trial.try_a_field()
     for engine in trial.members.all:
         check_invariants(engine)
         assert copy_of(engine).digest == engine.digest

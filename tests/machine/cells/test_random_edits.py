@@ -2,7 +2,7 @@
 
 import pytest
 
-from clusterconsensus.machine.cells.layouts import binding, matching
+from clusterconsensus.machine.cells.layouts import binding, conversions, matching
 from clusterconsensus.machine.cells.sessions import checkout, replica, transaction
 from tests.machine.cells.kit import plant
 from tests.machine.cells.random_edits import compare
@@ -31,6 +31,9 @@ FAULTS = {
     ),
     "a fill follows the latest default": (
         binding.Binding, "_add_defaults", "(*shape.fields, *shape.fills)", "shape.fields"
+    ),
+    "a differing fill is dropped": (
+        conversions.Conversion, "_build", "reader.loss or self._certain_loss", "reader.loss"
     ),
     "moved values of an enum pass": (
         matching, "moved_code", "if reader != name and", "if False and"
