@@ -146,7 +146,7 @@ def test_delta_for_a_corrupt_cell_is_refused_before_anything_changes():
     members.run("self.value = [str(n) * 20 for n in range(40)]")
     follower = members.start(App)
     members.all.remove(follower)
-    cells = members.master.replica.store["@"].cells
+    cells = follower.replica.store["@"].cells
     cells["value"] = cells["value"].replace(b"777", b"778", 1)
     members.run("self.value.append(''); self.rows[1] = 1")
     digest = follower.digest

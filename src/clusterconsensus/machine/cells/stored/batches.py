@@ -44,18 +44,18 @@ def encode_batch(
     """Return the batch for some writes, or b"" if there are none.
 
     ``constants`` has the cells of the constants that the written cells may link, by name.
+
+    Raises:
+        CorruptError: a replaced cell is corrupt. Other members could not apply a delta of it.
     """
     cells: dict[str, list[Any]] = {}
     for name, each in writes.items():
         section = store[name]
         pairs: list[Any] = [(section.tree_of_equal(key, keys), None) for key in each.deleted]
-        pairs += [
-            (
-                section.tree_of_equal(key, keys),
-                cell if len(cell) < MIN_BYTES else _shortest(section[key], cell),
-            )
-            for key, cell in each.updated.items()
-        ]
+        for key, cell in each.updated.items():
+            old = section.checked(key)  # the new cell may stem from it
+            payload = cell if len(cell) < MIN_BYTES else _shortest(old, cell)
+            pairs.append((section.tree_of_equal(key, keys), payload))
         if each.inserted:
             pairs += zip(map(keys.key_tree, each.inserted), each.inserted.values(), strict=True)
         if pairs:
@@ -77,7 +77,8 @@ def _shortest(old: bytes, new: bytes) -> Any:
 
 
 def _joined(store: Store, bases: Iterable[bytes]) -> bytes:
-    return b"".join([store[CONSTANTS].get(name) or b"" for name in bases])
+    constants = store[CONSTANTS]
+    return b"".join([constants.checked(name) for name in bases if name in constants.cells])
 
 
 def _new_constants(

@@ -9,17 +9,29 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import repeat
+from operator import itemgetter
 from typing import Any, Protocol
 
-from clusterconsensus.errors import SnapshotError
+from clusterconsensus.errors import DivergedError, SnapshotError
 from clusterconsensus.machine.cells.stored.trees import Tree, pack, unpack
 from clusterconsensus.util.checksum import crc32, small_crc32
 
-SEAL_BYTES = 8
-"""A section puts a *seal* before each cell: the rank of its insertion, and a checksum of its key.
-So the sum of the checksums of the sealed cells covers the keys and their order."""
+SEAL_BYTES = 12
+"""A section puts a *seal* before each cell: a checksum of all that follows, the rank of the cell's
+insertion, and a checksum of its key. So a sum of the first ones covers the keys and their order."""
+_CHECKSUM_BYTES = 4
 _RANK_BYTES = 5
-_KEY_BITS = 8 * (SEAL_BYTES - _RANK_BYTES)
+_KEY_BITS = 8 * (SEAL_BYTES - _CHECKSUM_BYTES - _RANK_BYTES)
+
+_rank_in = itemgetter(slice(_CHECKSUM_BYTES, _CHECKSUM_BYTES + _RANK_BYTES))
+_checked_part = itemgetter(slice(_CHECKSUM_BYTES, None))
+
+
+class CorruptError(DivergedError):
+    """A cell in this member's memory differs from what was written."""
+
+    def __init__(self) -> None:
+        super().__init__("a stored value in this member's memory does not match its checksum")
 
 
 @dataclass(frozen=True)
@@ -65,6 +77,13 @@ class Section:
         """Return the cell of a key, or None."""
         sealed = self.cells.get(key)
         return sealed and sealed[SEAL_BYTES:]
+
+    def checked(self, key: Any) -> bytes:
+        """Return the cell of a key, or raise ``CorruptError``."""
+        sealed = self.cells[key]
+        if crc32(sealed[_CHECKSUM_BYTES:]) != int.from_bytes(sealed[:_CHECKSUM_BYTES]):
+            raise CorruptError
+        return sealed[SEAL_BYTES:]
 
     def tree_of(self, key: Any, keys: Keys) -> Tree:
         """Return the tree by which all members find a stored key."""
@@ -112,7 +131,7 @@ class Section:
         """Insert, replace or delete the cell of a key that has a tree. Return its earlier cell."""
         old = self.cells.get(key)
         if old is not None:
-            self.digest -= crc32(old)
+            self.digest -= int.from_bytes(old[:_CHECKSUM_BYTES])
         if cell is None:
             del self.cells[key]
             if spelling is not None:
@@ -120,19 +139,18 @@ class Section:
                 self.opaque.discard(key)
         else:
             if old is None:
-                seal = self._seal(self.next_rank, tree)
+                key_checksum = small_crc32(pack(tree), self._seed) >> (32 - _KEY_BITS)
+                place = self.next_rank << _KEY_BITS | key_checksum
+                checked = place.to_bytes(SEAL_BYTES - _CHECKSUM_BYTES) + cell
                 self.next_rank += 1
                 if spelling is not None:
                     self._keep_spelling(key, spelling)
             else:
-                seal = old[:SEAL_BYTES]
-            sealed = self.cells[key] = seal + cell
-            self.digest += crc32(sealed)
+                checked = old[_CHECKSUM_BYTES:SEAL_BYTES] + cell
+            checksum = crc32(checked)
+            self.cells[key] = checksum.to_bytes(_CHECKSUM_BYTES) + checked
+            self.digest += checksum
         return old and old[SEAL_BYTES:]
-
-    def _seal(self, rank: int, tree: Tree) -> bytes:
-        checksum = small_crc32(pack(tree), self._seed) >> (32 - _KEY_BITS)
-        return (rank << _KEY_BITS | checksum).to_bytes(SEAL_BYTES)
 
     def _keep_spelling(self, key: Any, spelling: bytes) -> None:
         self.spellings[key] = spelling
@@ -147,7 +165,7 @@ class Section:
             SnapshotError: their seals show another order.
         """
         last = next(reversed(self.cells.values()), b"")
-        ranks = [each[:_RANK_BYTES] for each in (last, *sealed)]
+        ranks = list(map(_rank_in, (last, *sealed)))
         if ranks != sorted(ranks):
             raise SnapshotError("the snapshot's rows are out of order, so it is corrupt")
         resolved = list(self.resolve(trees, sealed, keys))
@@ -155,7 +173,7 @@ class Section:
             self.cells[key] = cell
             if spelling is not None:
                 self._keep_spelling(key, spelling)
-        self.digest += sum(map(crc32, sealed))
+        self.digest += digest_of(sealed)
         return [key for key, _ in resolved]
 
     def copy(self) -> Section:
@@ -169,6 +187,11 @@ class Section:
         made._by_spelling = self._by_spelling.copy()
         made.opaque = self.opaque.copy()
         return made
+
+
+def digest_of(sealed: Iterable[bytes]) -> int:
+    """Compute what some sealed cells add to the digest of their section, unless one is corrupt."""
+    return sum(map(crc32, map(_checked_part, sealed)))
 
 
 class _Probe:

@@ -5,11 +5,12 @@ first has the store's counters and digest. Each further one has the name of a se
 sealed cells.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import batched
+from typing import Any
 
 from clusterconsensus.errors import SnapshotError
-from clusterconsensus.machine.cells.stored.sections import Keys, Section
+from clusterconsensus.machine.cells.stored.sections import CorruptError, Keys, Section, digest_of
 from clusterconsensus.machine.cells.stored.store import Store
 from clusterconsensus.machine.cells.stored.trees import Tree, pack, unpack
 from clusterconsensus.state import Readable
@@ -23,18 +24,45 @@ _CELLS_PER_FRAME = 1024
 
 
 def snapshot_of(store: Store, keys: Keys) -> Iterator[bytes]:
-    """Copy the store's dicts now, and return frames that any thread can take later."""
-    sections = {name: store[name].copy() for name in sorted(store) if store[name].next_rank}
+    """Copy the store's dicts now, and return frames that any thread can take later.
+
+    The iterator raises ``CorruptError`` before it ends, if a cell is corrupt.
+    """
+    sections = _copies(store)
     ranks = {name: section.next_rank for name, section in sections.items()}
     return _frames([FORMAT, store.digest, store.next_number, ranks], sections, keys)
+
+
+def checked_digest(store: Store) -> Iterator[bytes]:
+    """Like ``snapshot_of``, but yield only a checksum of the cells of each frame."""
+    sections = _copies(store).values()
+    return (b"%d " % digest for each in sections for _, _, digest in _checked_parts(each))
+
+
+def _copies(store: Store) -> dict[str, Section]:
+    return {name: store[name].copy() for name in sorted(store) if store[name].next_rank}
+
+
+def _checked_parts(section: Section) -> Iterator[tuple[Sequence[Any], Sequence[bytes], int]]:
+    """Yield the keys, the sealed cells and the digest of each frame."""
+    parts = (
+        batched(each, _CELLS_PER_FRAME, strict=False)
+        for each in (section.cells, section.cells.values())
+    )
+    total = 0
+    for keys, sealed in zip(*parts, strict=True):
+        digest = digest_of(sealed)
+        total += digest
+        yield keys, sealed, digest
+    if total != section.digest:
+        raise CorruptError
 
 
 def _frames(head: Tree, sections: dict[str, Section], keys: Keys) -> Iterator[bytes]:
     yield _frame(head)
     for name, section in sections.items():
-        for some in batched(section.cells.items(), _CELLS_PER_FRAME, strict=False):
-            trees = [section.tree_of(key, keys) for key, _ in some]
-            yield _frame([name, trees, [sealed for _, sealed in some]])
+        for own_keys, sealed, _ in _checked_parts(section):
+            yield _frame([name, [section.tree_of(key, keys) for key in own_keys], sealed])
 
 
 def _frame(tree: Tree) -> bytes:
