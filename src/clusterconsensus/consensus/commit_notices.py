@@ -69,6 +69,10 @@ class CommitNotices:
         else:
             self._batches = 0
 
+    def on_run(self, now: float) -> None:
+        """Hold the notice back briefly, because a run has begun whose batch will carry it."""
+        self.due_at = max(self.due_at, now + HOLD_SECONDS)
+
     def on_sent(self) -> None:
         """Record that the notice was sent."""
         self.due_at = math.inf

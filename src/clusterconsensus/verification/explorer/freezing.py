@@ -53,6 +53,7 @@ PLACES = (
     "master.repairs",
     "master.notices",
     "master.batching",
+    "master.execution",
     "membership",
     "membership.promotion",
     "membership.handover",
