@@ -25,6 +25,7 @@ def test_entries_that_commit_in_one_iteration_share_one_time_slice(seconds, at_o
         member = Member(state, clock=clock, slice_seconds=0.01)
         member.feed(session(1))
         host = MagicMock(clock=member.clock)
+        host.parts.call_thread.is_busy = False
         host.parts.settings, host.parts.applier = Settings(), member.applier
         local = host.parts.replica.local
         local.quarantined, local.log.entry = False, member.log.__getitem__
@@ -52,6 +53,7 @@ def test_trial_snapshot_is_skipped_if_a_real_one_came_first(ids, is_busy, trials
         member.recorder.snapshot = MagicMock(return_value=b"")
         member.feed(session(1), changes(2, group(1, 1, request(1))))
         host = MagicMock(clock=member.clock)
+        host.parts.call_thread.is_busy = False
         host.parts.configure_mock(settings=Settings(), applier=member.applier)
         host.parts.replica.local.configure_mock(quarantined=False, apply_asked=2)
         host.parts.store.ids = []
@@ -89,6 +91,7 @@ def test_long_slice_of_a_follower_waits_once_for_a_quick_sync(
         member = Member(state, clock=clock, slice_seconds=1)
         member.feed(session(1))
         host = MagicMock(clock=member.clock)
+        host.parts.call_thread.is_busy = False
         host.parts.settings, host.parts.applier = Settings(), member.applier
         local = host.parts.replica.local
         local.quarantined, local.log.entry = False, member.log.__getitem__

@@ -53,6 +53,13 @@ class Callbacks:
         if iscoroutine(result):
             self._task = asyncio.create_task(self._run(result), name="event handler")
 
+    def hold(self, wait: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """Begin no callback until a coroutine has ended."""
+        if self._task is None:
+            self.call(wait)
+        else:
+            self._pending.appendleft((wait, ()))
+
     def is_calling(self) -> bool:
         """Return whether the current task is the one that runs the callbacks."""
         return self._task is not None and self._task is asyncio.current_task()

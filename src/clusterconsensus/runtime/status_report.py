@@ -8,6 +8,7 @@ from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.types import Configuration, Member, member_id_of
 from clusterconsensus.consensus.versions import holding_back
 from clusterconsensus.errors import OutOfFilesError
+from clusterconsensus.machine import Machine
 from clusterconsensus.machine.indexes.catalog import index_problems
 from clusterconsensus.machine.methods.method import QUERY_MARK
 from clusterconsensus.machine.methods.timers import timers_of
@@ -117,7 +118,7 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         if local.leads
         else {},
         expiring_clients=expiring_clients,
-        state_class="" if applier.ownership is None else type(applier.state).__name__,
+        state_class=type(applier.given).__name__ if isinstance(applier.given, Machine) else "",
         index_problems={} if applier.ownership is None else index_problems(applier.state),
         methods=_methods(driver),
     )
@@ -133,8 +134,8 @@ def _methods(driver: Driver) -> dict[str, MethodStatistics]:
     applier = driver.parts.applier
     if not applier.last_calls:
         return {}
-    kind = type(applier.state)
-    conditions = {each.condition for each in timers_of(applier.state)}
+    kind = type(applier.given)
+    conditions = {each.condition for each in timers_of(applier.given)}
     return {
         name: MethodStatistics(
             calls=applier.method_calls[name],
@@ -154,7 +155,11 @@ def _slowness(driver: Driver, method: str) -> str:
     guard = driver.parts.applier.guard
     now = driver.parts.environment.wall_seconds()
     of_undoing = guard.runner.slowness(method, now) if guard else ""
-    return of_undoing or driver.loop_monitor.slowness(method)
+    return (
+        of_undoing
+        or driver.executor.slow_calls.slowness(method)
+        or driver.loop_monitor.slowness(method)
+    )
 
 
 def _seconds_since_master_contact(driver: Driver, now: float) -> float | None:

@@ -39,22 +39,10 @@ class Tracebacks:
         self.texts: defaultdict[bytes, deque[str]] = defaultdict(deque)
         """By outcome, in the order of the changes."""
 
-    def record(self, error: BaseException, outcome: bytes) -> None:
-        """Keep the traceback of a failure and its causes, unless all frames are the library's.
-
-        The text is stored under the failure's encoded ``outcome``, to which it is attached later.
-        """
-        text = _stack_of(error)
-        if not text:
-            return
-        for _ in range(MAX_CAUSES):
-            cause = error.__cause__ if error.__suppress_context__ else error.__context__
-            if cause is None:
-                break
-            detail = printable(outcomes.detail_of(cause), MAX_DETAIL_CHARACTERS)
-            text += f"{CAUSE}{type(cause).__name__}: {detail}\n{_stack_of(cause)}".rstrip()
-            error = cause
-        self.texts[outcome].append(HEADING + text[:MAX_CHARACTERS])
+    def record(self, outcome: bytes, text: str) -> None:
+        """Keep the result of ``traceback_of`` for a failure, to be attached to it later."""
+        if text:
+            self.texts[outcome].append(text)
 
     def attach(self, found: Sequence[bytes | None]) -> list[bytes | None]:
         """Return the outcomes of the group with their tracebacks."""
@@ -72,6 +60,21 @@ class Tracebacks:
                 if characters <= MAX_REQUEST_CHARACTERS:
                     parts[index] = outcomes.with_note(part, text)
         return outcomes.batch(parts) if is_batch else parts[0]
+
+
+def traceback_of(error: BaseException) -> str:
+    """Return the traceback of a failure and its causes, or "" if all frames are the library's."""
+    text = _stack_of(error)
+    if not text:
+        return ""
+    for _ in range(MAX_CAUSES):
+        cause = error.__cause__ if error.__suppress_context__ else error.__context__
+        if cause is None:
+            break
+        detail = printable(outcomes.detail_of(cause), MAX_DETAIL_CHARACTERS)
+        text += f"{CAUSE}{type(cause).__name__}: {detail}\n{_stack_of(cause)}".rstrip()
+        error = cause
+    return HEADING + text[:MAX_CHARACTERS]
 
 
 def _stack_of(error: BaseException) -> str:

@@ -21,7 +21,11 @@ from clusterconsensus.util.frames import frame_of
 REPORT_SECONDS = 10.0
 LOOK_SECONDS = 0.5
 
-_CALLING_MODULES = ("clusterconsensus.runtime.applier", "clusterconsensus.runtime.queries")
+_CALLING_MODULES = (
+    "clusterconsensus.machine.cells.runner",
+    "clusterconsensus.runtime.applier",
+    "clusterconsensus.runtime.queries",
+)
 
 logger = logging.getLogger("clusterconsensus.runtime")
 
@@ -93,7 +97,7 @@ class Watchdog:
         """Log that a change or a query has run for ``seconds``, with the event loop's stack."""
         subject, context = call  # a query has no context
         query = f"the query {getattr(subject, '__qualname__', type(subject).__name__)}"
-        stack = self._application_stack()
+        stack = application_stack(self._loop_thread_id)
         logger.error(
             "%s: %s has not returned after %s, and blocks this member. An endless one can stop "
             "every member: see 'A call never returns' in the runbook. "
@@ -104,14 +108,15 @@ class Watchdog:
             stack,
         )
 
-    def _application_stack(self) -> str:
-        """Format the event loop's stack, from the library's call of the application inwards."""
 
-        def is_inside_call(frame_and_line: tuple[FrameType, int]) -> bool:
-            frame, _ = frame_and_line
-            return frame.f_globals.get("__name__") not in _CALLING_MODULES
+def application_stack(thread_id: int) -> str:
+    """Format a thread's stack, from the library's call of the application inwards."""
 
-        innermost_first = traceback.walk_stack(frame_of(self._loop_thread_id))
-        frames = takewhile(is_inside_call, innermost_first)
-        lines = traceback.StackSummary.extract(frames, limit=MAX_FRAMES).format()
-        return "".join(reversed(lines)).rstrip()
+    def is_inside_call(frame_and_line: tuple[FrameType, int]) -> bool:
+        frame, _ = frame_and_line
+        return frame.f_globals.get("__name__") not in _CALLING_MODULES
+
+    innermost_first = traceback.walk_stack(frame_of(thread_id))
+    frames = takewhile(is_inside_call, innermost_first)
+    lines = traceback.StackSummary.extract(frames, limit=MAX_FRAMES).format()
+    return "".join(reversed(lines)).rstrip()

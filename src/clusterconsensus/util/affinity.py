@@ -29,6 +29,28 @@ def is_in_event_loop() -> bool:
     return True
 
 
+class _Calls(threading.local):
+    are_run_here = False
+
+
+_calls = _Calls()
+
+
+def mark_call_thread() -> None:
+    """Note that an event loop waits for this thread, which runs the calls of its member."""
+    _calls.are_run_here = True
+
+
+def is_call_thread() -> bool:
+    """Return whether ``mark_call_thread`` has marked this thread."""
+    return _calls.are_run_here
+
+
+def must_not_block() -> bool:
+    """Return whether this thread runs an event loop, or the calls of a member."""
+    return _calls.are_run_here or is_in_event_loop()
+
+
 def call_soon_if_open(
     loop: asyncio.AbstractEventLoop, callback: Callable[[], object], context: Context | None = None
 ) -> bool:

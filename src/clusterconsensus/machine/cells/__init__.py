@@ -7,7 +7,9 @@ changes the cells, which needs neither the method nor its class. So all members 
 
 The layers, from the top; each imports only from those below:
 
-* ``engine`` is one member's state. Begin with ``Engine.execute`` and ``Engine.apply``.
+* ``cell_state`` is an engine as a running member uses it.
+* ``engine`` is one member's state, which only ``Engine.apply`` changes.
+* ``runner`` runs calls, on a master's fork of that state. Begin with ``Runner.execute``.
 * ``deploys`` checks, takes over and cleans up the data of other versions of the class.
 * ``sessions`` has what ``self`` is connected to: a transaction, a query, or a unit test's call.
 * ``indexing`` keeps the indexes equal to the rows.

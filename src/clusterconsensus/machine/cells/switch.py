@@ -3,4 +3,4 @@
 import os
 
 IS_ON = os.environ.get("MACHINE_ON_CELLS") == "1"
-"""Whether the direct calls of unit tests use this engine."""
+"""Whether members, and the direct calls of unit tests, use this engine."""

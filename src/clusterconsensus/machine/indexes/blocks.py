@@ -100,6 +100,14 @@ class Blocks:
                 self._packed.append(pack(entries[start : start + BLOCK]))
                 self._keys.append(self._prepare(list(keys[start : start + BLOCK])))
 
+    def copy(self) -> Blocks:
+        """Return a list that changes independently."""
+        made = Blocks((), self._prepare)
+        made._firsts = self._firsts.copy()
+        made._packed = self._packed.copy()
+        made._keys = [self._prepare(keys.copy()) for keys in self._keys]
+        return made
+
     def _entries(self, block: int) -> list[bytes]:
         """Return the entries of a block, which the caller must not modify."""
         packed, entries = self._unpacked

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from copy import copy
 from itertools import compress, pairwise
 from operator import itemgetter
 from typing import Any
@@ -45,6 +46,13 @@ class Entries:
         """In a unique index, the number of rows that repeat the key of an earlier one."""
         self._marks: dict[bytes, int] = {}
         self._runs: list[Run] = []
+
+    def copy(self) -> Entries:
+        """Return a finished index that changes independently."""
+        made = copy(self)
+        made.blocks = self.blocks.copy()
+        made._marks = self._marks.copy()
+        return made
 
     def load(self, entries: list[bytes], keys: Sequence[Any]) -> None:
         """Take in some rows of the table."""

@@ -39,3 +39,10 @@ class TableIndex(dict[str, Entries]):
                     self.filed[name].update(zip(keys, found, strict=True))
         for entries in self.values():
             entries.finish()
+
+    def copy(self) -> TableIndex:
+        """Return indexes that change independently. They have nothing ``filed``."""
+        made = TableIndex([each.definition for each in self.values()], ())
+        made.update((name, entries.copy()) for name, entries in self.items())
+        made.unreadable = self.unreadable.copy()
+        return made

@@ -1,6 +1,5 @@
 """A store, together with all that one class needs to read it."""
 
-from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any
 
@@ -41,7 +40,7 @@ class Replica:
         declaration: Declaration,
         description: Description,
         machine: object,
-        initial: Mapping[str, Any],
+        initial: dict[str, Any],
         store: Store,
     ) -> None:
         self.declaration = declaration
@@ -51,6 +50,19 @@ class Replica:
         self.store = store
         self._bind()
         self.indexes = Indexes(declaration.indexes, store, self.source)
+
+    def copy(self) -> Replica:
+        """Return a replica that shares no cache, and nothing else that writes change."""
+        made = Replica(
+            self.declaration, self.description, self.machine, self.initial, self.store.copy()
+        )
+        made.indexes.built = {name: each.copy() for name, each in self.indexes.built.items()}
+        return made
+
+    def build_indexes(self) -> None:
+        """Build the indexes that are missing, which a lookup would otherwise have to do."""
+        for table in self.declaration.indexes:
+            self.indexes.of(table)
 
     def _bind(self) -> None:
         self.binding = Binding(self.description, self.store[CATALOG].get(CATALOG_KEY))

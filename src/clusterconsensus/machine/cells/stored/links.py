@@ -32,6 +32,14 @@ class Links:
         self.released_constants: set[bytes] = set()
         """These two have the cells that have lost a holder, until the store has examined them."""
 
+    def copy(self) -> Links:
+        """Return links that later writes do not change. No cell may be released."""
+        made = Links()
+        made.holders = {number: each.copy() for number, each in self.holders.items()}
+        made.holder_counts = self.holder_counts.copy()
+        made.sections = self.sections.copy()
+        return made
+
     def replace(self, address: Address, old: bytes | None, new: bytes | None) -> None:
         """Note that a cell was inserted, replaced or deleted."""
         self.sections.add(address[0])

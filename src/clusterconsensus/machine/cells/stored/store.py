@@ -49,6 +49,14 @@ class Store(dict[str, Section]):
         """A checksum of all cells, their keys and their order."""
         return sum(section.digest for section in self.values()) % 2**64
 
+    def copy(self) -> Store:
+        """Return a store that shares the immutable cells, and nothing else."""
+        made = Store()
+        made.update((name, section.copy()) for name, section in self.items())
+        made.links = self.links.copy()
+        made.next_number = self.next_number
+        return made
+
     def commit(self, changes: Changes) -> list[bytes]:
         """Apply a batch, and delete the cells that it leaves without a holder.
 

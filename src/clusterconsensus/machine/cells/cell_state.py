@@ -1,0 +1,93 @@
+"""A ``Machine`` as the state of a running member, whose log has writes instead of calls to run."""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NoReturn
+
+from clusterconsensus.errors import DivergedError, ReplayError, SettingsError
+from clusterconsensus.machine.base import Machine
+from clusterconsensus.machine.cells import switch
+from clusterconsensus.machine.cells.engine import Engine
+from clusterconsensus.machine.cells.scope import session_of
+from clusterconsensus.machine.cells.sessions.state import LiveState
+from clusterconsensus.state import Codec, Context, Readable, State
+
+
+def state_to_replicate(state: State, codec: Codec) -> State:
+    """Return the cells of a class without a ``snapshot`` of its own, or else the state itself."""
+    if switch.IS_ON and isinstance(state, Machine) and type(state).snapshot is Machine.snapshot:
+        return CellState(state, codec)
+    return state
+
+
+class CellState:
+    """The ``State`` that stands for a machine, until ``release``.
+
+    Raises:
+        SettingsError: an attribute cannot be stored, or another running member has the machine.
+    """
+
+    def __init__(self, machine: Machine, codec: Codec) -> None:
+        if type(session_of(machine)) is LiveState:
+            raise SettingsError(
+                f"this {type(machine).__name__} is already the state of a running member: give "
+                "each member its own instance"
+            )
+        self.machine = machine
+        self.__state_version__ = machine.__state_version__
+        self.__oldest_state_version__ = machine.__oldest_state_version__
+        self.engine = engine = Engine(machine, codec)
+        # A new cluster begins with its founder's snapshot, which must have the machine's data.
+        engine.runner.take_over(machine.__state_version__)
+        self.fork = engine.fork
+        self.read = engine.read
+        self.release = engine.release
+
+    def writer(self, writes: Sequence[bytes], *, is_bulk: bool) -> Callable[[], None]:
+        """Return a function that applies the writes of some calls, in one step for all readers.
+
+        Any thread may call it. It does nothing if a snapshot has replaced the state by then. It
+        raises ``ReplayError`` if the writes do not fit this copy.
+        """
+        engine, replica = self.engine, self.engine.replica
+
+        def write() -> None:
+            with engine.lock:
+                if engine.replica is not replica:
+                    return
+                try:
+                    for each in writes:
+                        engine.apply(each)
+                except DivergedError as error:
+                    raise ReplayError(str(error)) from error
+                if is_bulk:  # another class may have taken over, which can discard them
+                    replica.build_indexes()
+
+        return write
+
+    def check(self, directory: str) -> None:
+        """Raise ``ReplayError`` unless the class can read all data. This may take long."""
+        try:
+            self.engine.check()
+        except ReplayError as error:
+            raise ReplayError(f"cannot start in {directory}: {error}. No data was lost") from None
+
+    # -- State
+
+    def apply(self, change: Any, context: Context) -> NoReturn:
+        """Refuse a call that was logged without its writes."""
+        raise ReplayError(
+            f"the log has a call of {type(self.machine).__name__} without its writes: start the "
+            "release and the class that have logged it"
+        )
+
+    def snapshot(self) -> Iterator[bytes]:
+        """See ``State``."""
+        return self.engine.snapshot()
+
+    def state_digest(self) -> Iterator[bytes]:
+        """Return chunks that members compare. They raise if this copy is corrupt."""
+        return self.engine.checked_digest()
+
+    def install(self, snapshot: Readable) -> None:
+        """See ``State``."""
+        self.engine.install(snapshot)

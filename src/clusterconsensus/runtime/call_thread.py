@@ -1,0 +1,100 @@
+"""The thread in which a member runs the calls of a class, and applies large writes.
+
+The event loop waits for a quick job, which costs less than a callback. It goes on beside a slow
+one, so that the member keeps its role. Until that job ends, the member runs no other code of its
+state or its event handler, because the manual promises that such code needs no locks. A job is
+never interrupted: it may hold any lock of the program.
+"""
+
+import asyncio
+import threading
+from collections.abc import Callable
+
+from clusterconsensus.runtime.worker import Worker
+from clusterconsensus.util.affinity import mark_call_thread
+
+WAIT_SECONDS = 0.025
+
+type Done[T] = Callable[[T | None, Exception | None], None]
+
+
+class CallThread:
+    """Runs one job at a time.
+
+    Arguments:
+        worker: A worker with a real thread. A simulator has none, and runs each job at once.
+        simulated_seconds: Without a worker, returns for how long the next job counts as slow.
+    """
+
+    def __init__(self, worker: Worker | None, simulated_seconds: Callable[[], float]) -> None:
+        self._worker = worker
+        self._simulated_seconds = simulated_seconds
+        self._is_free = asyncio.Event()
+        self._is_free.set()
+        self._is_abandoned = False
+        self.is_busy = False
+        """Whether a slow job is running."""
+        self.thread_id = 0
+        """The thread of the latest job."""
+        self.on_busy: Callable[[], None] = lambda: None
+        self.on_free: Callable[[], None] = lambda: None
+        """These two are called when a job proves slow, and when such a job has ended."""
+
+    def run[T](self, job: Callable[[], T], done: Done[T]) -> None:
+        """Run a job, and pass its result or its error to ``done``: now, or else in a callback."""
+        assert not self.is_busy
+        ended: list[tuple[T | None, Exception | None]] = []
+        has_ended = threading.Lock()
+        has_ended.acquire()
+
+        def work() -> None:
+            try:
+                ended.append((job(), None))
+            except Exception as error:
+                ended.append((None, error))
+            except BaseException as error:  # it would end the thread silently
+                ended.append((None, RuntimeError(repr(error))))
+            finally:
+                has_ended.release()
+
+        def work_in_thread() -> None:
+            mark_call_thread()
+            self.thread_id = threading.get_ident()
+            work()
+
+        def finish(_: None = None, error: Exception | None = None) -> None:
+            if is_slow:
+                self.is_busy = False
+                self._is_free.set()
+                self.on_free()
+                done(*ended.pop() if ended else (None, error))  # no thread may have started
+
+        if self._worker is None:
+            work()
+            if is_slow := (seconds := self._simulated_seconds()) > 0:
+                asyncio.get_running_loop().call_later(seconds, finish)
+        else:
+            self._worker.call(work_in_thread, finish)
+            is_slow = not has_ended.acquire(timeout=WAIT_SECONDS)
+        if is_slow:
+            self.is_busy = True
+            self._is_free.clear()
+            self.on_busy()
+        else:
+            done(*ended.pop())
+
+    async def wait(self) -> None:
+        """Wait until no job is running, or the running one is abandoned."""
+        while self.is_busy and not self._is_abandoned:
+            await self._is_free.wait()
+
+    def abandon(self) -> None:
+        """Let nobody wait for the running job any longer, because the member has stopped."""
+        self._is_abandoned = True
+        self._is_free.set()
+
+    async def aclose(self) -> None:
+        """Wait for the running job, and end the thread. An abandoned one ends with the process."""
+        await self.wait()
+        if self._worker is not None and not self.is_busy:
+            await self._worker.aclose()

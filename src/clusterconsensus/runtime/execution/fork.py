@@ -1,0 +1,159 @@
+"""The replicated data as it will be after a master's whole log (O1, O4).
+
+A fork begins as a copy of the applied data, and changes only by runs whose records the core then
+appends. It belongs to one ballot. Nothing in it reaches a caller or a reader (O2).
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+
+from clusterconsensus.calls import outcomes
+from clusterconsensus.codec import result_encoder
+from clusterconsensus.consensus.effects import Execute
+from clusterconsensus.consensus.sessions import Request, Session, SignedGroup, decode_requests
+from clusterconsensus.errors import InvalidChangeError, Refusal, StateFailedError
+from clusterconsensus.machine.cells.runner import Runner
+from clusterconsensus.runtime.applier import Applier, with_size_limit
+from clusterconsensus.runtime.records import Notes, Record, context_in, encode_record, is_new
+from clusterconsensus.runtime.tracebacks import Tracebacks, traceback_of
+from clusterconsensus.util.clean_context import clean_context
+
+RUN_SECONDS = 0.02
+RUN_BYTES = 512 * 1024
+"""After either, a run begins no further request, so that its callers need not wait for the rest."""
+BULK_BYTES = 64 * 1024
+"""Members apply more writes than this in their call thread."""
+
+
+@dataclass(slots=True)
+class Run:
+    """The work on one ``Execute``."""
+
+    request: Execute
+    record: Record
+    encoded: bytes = b""
+    size_bytes: int = 0
+    """The size of the results and the writes so far."""
+    notes: Notes = field(default_factory=dict)
+    failures: list[tuple[str, bool]] = field(default_factory=list)
+    """For each call that was neither invalid nor refused, its method and whether it has failed."""
+
+
+class Fork:
+    """One ballot's fork. ``run`` may be called in any thread, while the applier applies nothing."""
+
+    def __init__(self, applier: Applier, tracebacks: Tracebacks) -> None:
+        self._applier = applier
+        self._tracebacks = tracebacks
+        self._runner: Runner | None = None
+        self._barrier = -1
+        self._sessions: dict[int, Session | None] = {}
+        """Copies of the sessions that runs have used since the barrier, without their outcomes."""
+        self._tokens = applier.tokens
+        self._version = 0
+
+    @property
+    def method(self) -> str:
+        """The method that is running or has run last, or ""."""
+        return self._runner.method if self._runner else ""
+
+    def run(self, request: Execute) -> Run:
+        """Run the first requests, at least one.
+
+        Raises:
+            StateFailedError: the member must stop. The fork is unusable after any exception.
+        """
+        applier = self._applier
+        if self._runner is None:
+            assert applier.cells is not None
+            limited = partial(with_size_limit, result_encoder(applier.codec))
+            self._runner = applier.cells.fork(limited)
+        if request.barrier != self._barrier:  # it is applied, and so are all earlier runs
+            self._barrier = request.barrier
+            self._sessions = {}
+            self._tokens = applier.tokens
+            self._version = applier.version or 1
+        sequence = request.seq + self._tokens.sequence_offset
+        record = Record(sequence, request.time, self._tokens.first(request.seq, request.level))
+        run = Run(request, record)
+        ends_at = applier.clock() + RUN_SECONDS
+        for _ in self._run_requests(run):
+            if run.size_bytes > RUN_BYTES or applier.clock() > ends_at:
+                break
+        self._tokens = self._tokens.after_changes(record.token + len(record.writes), request.level)
+        record.is_bulk |= sum(map(len, record.writes)) > BULK_BYTES
+        run.encoded = encode_record(record)
+        return run
+
+    def _run_requests(self, run: Run) -> Iterator[None]:
+        """Give each request its outcome in the record, and yield after each that has run."""
+        found = run.record.outcomes
+        for group_index, group in enumerate(run.request.groups):
+            session = self._session(group.session)
+            if session is not None:
+                session.acknowledge(group.acked_below)
+            for number, request in enumerate(decode_requests(group.body), group.first):
+                if session is None or not is_new(session, number):
+                    found.append(b"")
+                    continue
+                found.append(self._run_request(run, group_index, request))
+                session.outcomes[number] = b""
+                run.size_bytes += len(found[-1])
+                yield
+
+    def _session(self, number: int) -> Session | None:
+        if number not in self._sessions:
+            copy = None
+            if (applied := self._applier.sessions.get(number)) is not None:
+                copy = Session(number, applied.owner, applied.nonce, applied.last_time)
+                copy.acked_below = applied.acked_below
+                copy.outcomes = dict.fromkeys(applied.outcomes, b"")
+            self._sessions[number] = copy
+        return self._sessions[number]
+
+    def _run_request(self, run: Run, group_index: int, request: Request) -> bytes:
+        if isinstance(request, bytes):
+            return self._run_change(run, group_index, request, 0)
+        changes = enumerate(request)
+        return outcomes.batch([self._run_change(run, group_index, data, n) for n, data in changes])
+
+    def _run_change(self, run: Run, group_index: int, data: bytes, position: int) -> bytes:
+        """Run one change, add its writes to the record, and return its outcome."""
+        assert self._runner is not None
+        request, record = run.request, run.record
+        group = request.groups[group_index]
+        place = len(record.writes), position, group.session
+        context = context_in(record, *place, request.level, self._version, request.salt)
+        signatures = group.signatures if type(group) is SignedGroup else b""
+        run_isolated = clean_context(self._applier.log_fields).run
+        execution = run_isolated(self._runner.execute, data, context, signatures)
+        result = execution.outcome
+        if isinstance(result, StateFailedError):
+            raise result
+        record.writes.append(execution.writes)
+        record.is_bulk |= execution.takes_over
+        run.size_bytes += len(execution.writes)
+        self._count(run, None if isinstance(result, bytes) else result)
+        if isinstance(result, bytes):
+            return outcomes.RESULT + result
+        outcome = outcomes.failure(result, request.level)
+        if not isinstance(result, Refusal | MemoryError):
+            self._note(run, group_index, self._tracebacks.record, outcome, traceback_of(result))
+        return outcome
+
+    def _count(self, run: Run, error: Exception | None) -> None:
+        if method := self.method:
+            is_refusal = isinstance(error, Refusal)
+            counts = run.record.counts.setdefault(method, [0, 0, 0])
+            counts[0] += 1
+            counts[1] += is_refusal
+            counts[2] += error is not None and not is_refusal
+            if not (is_refusal or isinstance(error, InvalidChangeError)):
+                run.failures.append((method, error is not None))
+
+    def _note[*Ts](
+        self, run: Run, group_index: int, function: Callable[[*Ts], object], *arguments: *Ts
+    ) -> None:
+        """Have a function called when a group has committed, before its outcomes are delivered."""
+        run.notes.setdefault(group_index, []).append(partial(function, *arguments))
