@@ -1,0 +1,1 @@
+"""Members whose class is on the engine of cells."""
