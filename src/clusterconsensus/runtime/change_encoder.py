@@ -5,14 +5,12 @@ import reprlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from clusterconsensus import machine
 from clusterconsensus.codec import MAX_NESTING, MsgpackCodec, NestingError, check_nesting
 from clusterconsensus.errors import ConsensusError, InvalidChangeError
 from clusterconsensus.feature_levels import OLDEST_MEMBER_LEVEL
 from clusterconsensus.machine.base import reason_of
-from clusterconsensus.machine.methods.admission import admission_of
-from clusterconsensus.machine.methods.unset_fields import UNSET_KEY, without_unset
 from clusterconsensus.runtime.driver import Driver
+from clusterconsensus.runtime.kinds import kind_of
 from clusterconsensus.state import Codec, State, hooks_of, is_built_in
 from clusterconsensus.util.clean_context import warn_of_decimal_settings
 
@@ -79,7 +77,7 @@ class ChangeEncoder:
     def __init__(
         self, state: State, codec: Codec, max_bytes: int, feature_level: Callable[[], int]
     ) -> None:
-        self._machine = state if isinstance(state, machine.Machine) else None
+        self._kind = kind_of(state)
         self._codec = codec
         self._state_class = type(state)
         self._decimal_checks = 0 if is_built_in(state) else DECIMAL_CHECKS
@@ -87,10 +85,8 @@ class ChangeEncoder:
             warn_of_decimal_settings(self._state_class)
         self._max_bytes = max_bytes
         self._feature_level = feature_level
-        hooks = hooks_of(state)
-        self._admit, self._shallow_types = hooks.admit, hooks.shallow_changes
-        if self._machine is not None and self._admit is None:
-            self._admit = admission_of(self._machine)
+        self._admit = self._kind.admission()
+        self._shallow_types = hooks_of(state).shallow_changes
         # A hook may have modified a decoded change, and another codec may share it.
         self._may_reuse_decoded = self._admit is None and type(codec) is MsgpackCodec
         # Each MessagePack container takes a byte, so short changes cannot be nested too deeply.
@@ -137,11 +133,11 @@ class ChangeEncoder:
                 raise InvalidChangeError(
                     f"{what}: {reason_of(error)}: {_shortened(change)}"
                 ) from error
-        if self._machine is not None:
+        if self._kind.has_typed_calls:
             if not (self._may_reuse_decoded and type(decoded) is list):
                 decoded = None  # a large call is held in one decoded form at a time
             room = self._max_bytes if may_attach else 0
-            data = machine.screen(self._machine, self._codec, data, room, decoded)
+            data = self._kind.screen(self._codec, data, room, decoded)
             if len(data) > self._max_bytes:
                 raise InvalidChangeError(
                     f"{what} has {len(data)} bytes encoded with its defaults; max_change_bytes is "
@@ -151,11 +147,8 @@ class ChangeEncoder:
 
     def _fits_without_unset(self, change: Any) -> bool:
         """Return whether a call fits without its list of unset fields, which can be compressed."""
-        match change:
-            case [name, args, dict(named)] if self._machine is not None and UNSET_KEY in named:
-                bare = self._codec.encode_change([name, args, without_unset(named)])
-                return len(bare) <= self._max_bytes
-        return False
+        bare = self._kind.without_notes(change)
+        return bare is not None and len(self._codec.encode_change(bare)) <= self._max_bytes
 
     def encode_batch(
         self, changes: Sequence[Any], *, may_attach: bool = True
@@ -168,7 +161,7 @@ class ChangeEncoder:
         # Count the framing too, or many small changes could exceed the message size limit.
         size = sum(map(len, data)) + CHANGE_OVERHEAD_BYTES * len(data)
         if size > self._max_bytes:
-            if may_attach and self._machine is not None:
+            if may_attach and self._kind.has_typed_calls:
                 return self.encode_batch(changes, may_attach=False)
             raise InvalidChangeError(
                 f"the batch of {len(data)} changes has {size} bytes encoded; max_change_bytes is "

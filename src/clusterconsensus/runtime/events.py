@@ -8,9 +8,8 @@ from weakref import WeakKeyDictionary
 
 from clusterconsensus.calls import outcomes
 from clusterconsensus.errors import ApplyError
-from clusterconsensus.machine import Machine
-from clusterconsensus.machine.methods.commits import as_method_call
 from clusterconsensus.runtime.callbacks import Callbacks
+from clusterconsensus.runtime.kinds import kind_of
 from clusterconsensus.runtime.status import (
     BecameMaster,
     Committed,
@@ -101,7 +100,7 @@ class EventPublisher:
     ) -> None:
         self._handler = handler
         self.callbacks = Callbacks(max_events)
-        self._machine = state if isinstance(state, Machine) else None
+        self._kind = kind_of(state)
         self._decode_result = decode_result
         self._max_events = max_events
         self._streams: WeakKeyDictionary[EventStream, asyncio.Event] = WeakKeyDictionary()
@@ -153,8 +152,7 @@ class EventPublisher:
 
         A failed change has its ``ApplyError`` in place of a result.
         """
-        if self._machine is not None:
-            changes = [as_method_call(self._machine, change) for change in changes]
+        changes = list(map(self._kind.as_event, changes))
         results: list[Any] = []
         for outcome in encoded:
             try:

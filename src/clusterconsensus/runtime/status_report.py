@@ -8,7 +8,6 @@ from clusterconsensus.consensus.progress import Progress
 from clusterconsensus.consensus.types import Configuration, Member, member_id_of
 from clusterconsensus.consensus.versions import holding_back
 from clusterconsensus.errors import OutOfFilesError
-from clusterconsensus.machine import Machine
 from clusterconsensus.machine.indexes.catalog import index_problems
 from clusterconsensus.machine.methods.method import QUERY_MARK
 from clusterconsensus.machine.methods.timers import timers_of
@@ -118,7 +117,7 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         if local.leads
         else {},
         expiring_clients=expiring_clients,
-        state_class=type(applier.given).__name__ if isinstance(applier.given, Machine) else "",
+        state_class=applier.kind.name if applier.kind.has_typed_calls else "",
         index_problems={} if applier.ownership is None else index_problems(applier.state),
         methods=_methods(driver),
     )

@@ -5,18 +5,15 @@ from typing import Any, NoReturn
 
 from clusterconsensus.errors import DivergedError, ReplayError, SettingsError
 from clusterconsensus.machine.base import Machine
-from clusterconsensus.machine.cells import switch
 from clusterconsensus.machine.cells.engine import Engine
 from clusterconsensus.machine.cells.scope import session_of
 from clusterconsensus.machine.cells.sessions.state import LiveState
-from clusterconsensus.state import Codec, Context, Readable, State
+from clusterconsensus.state import Codec, Context, Readable
 
 
-def state_to_replicate(state: State, codec: Codec) -> State:
-    """Return the cells of a class without a ``snapshot`` of its own, or else the state itself."""
-    if switch.IS_ON and isinstance(state, Machine) and type(state).snapshot is Machine.snapshot:
-        return CellState(state, codec)
-    return state
+def has_cell_state(machine: Machine) -> bool:
+    """Return whether a running member has a machine."""
+    return type(session_of(machine)) is LiveState
 
 
 class CellState:
@@ -27,7 +24,7 @@ class CellState:
     """
 
     def __init__(self, machine: Machine, codec: Codec) -> None:
-        if type(session_of(machine)) is LiveState:
+        if has_cell_state(machine):
             raise SettingsError(
                 f"this {type(machine).__name__} is already the state of a running member: give "
                 "each member its own instance"

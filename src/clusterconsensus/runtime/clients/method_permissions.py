@@ -4,13 +4,12 @@ A timer's method is not among them: its body runs only while the master would ca
 """
 
 from collections.abc import Iterable
-from types import FunctionType
 
 from clusterconsensus.calls import Permission
 from clusterconsensus.errors import DeniedError
-from clusterconsensus.machine import Machine
 from clusterconsensus.machine.methods.method import QUERY_MARK
 from clusterconsensus.machine.methods.outboxes import is_outbox_method
+from clusterconsensus.runtime.kinds import StateKind
 
 _REASONS = {
     Permission.READ: "it is a query",
@@ -18,16 +17,10 @@ _REASONS = {
 }
 
 
-def denied_methods(state: object, held: frozenset[Permission]) -> dict[str, Permission]:
+def denied_methods(kind: StateKind, held: frozenset[Permission]) -> dict[str, Permission]:
     """Return the methods that a caller may not submit, each with the permission that it lacks."""
-    if not isinstance(state, Machine):
-        return {}
     denied = {}
-    kind = type(state)
-    for name in dir(kind):
-        function = None if name.startswith("_") else getattr(kind, name, None)
-        if type(function) is not FunctionType:  # isinstance would evaluate lazy proxies
-            continue
+    for name, function in kind.public_functions().items():
         if is_outbox_method(function) and Permission.ADMIN not in held:
             denied[name] = Permission.ADMIN
         elif hasattr(function, QUERY_MARK) and Permission.READ not in held:
