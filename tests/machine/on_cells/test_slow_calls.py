@@ -1,0 +1,138 @@
+"""A slow call delays only the writers, and the master's own readers."""
+
+import asyncio
+from contextlib import closing
+
+import pytest
+
+from clusterconsensus import (
+    ApplyError,
+    BrokenInvariantError,
+    OutcomeUnknownError,
+    ReadFailedError,
+    sync,
+)
+from clusterconsensus.runtime import call_thread
+from clusterconsensus.runtime.execution import slow_calls
+from tests.harness.ports import Ports
+from tests.machine.on_cells.ledger import Ledger, driver_of, held_call, ledgers, stages, texts
+from tests.participant.helpers import Told, error_of, run
+from tests.support.patience import until
+
+
+@pytest.mark.essential
+def test_followers_serve_reads_and_the_master_keeps_its_role(tmp_path):
+    async def main():
+        async with ledgers(tmp_path) as (members, stage):
+            ballot = members["a"].status().ballot
+            slow = await held_call(members, stage, "b")
+            later = asyncio.ensure_future(members["c"].call(Ledger.add))
+            assert [await members[name].read(texts) for name in "bc"] == [[], []]
+            with pytest.raises(ReadFailedError, match="slow call"):
+                await members["a"].read(texts, consistency="local", timeout=0.01)
+            own_read = asyncio.ensure_future(members["a"].read(lambda _: list(stage.runs)))
+            await members["b"].read(texts)
+            assert not own_read.done()
+            assert len(stage.runs) == 1
+            stage.may_leave.set()
+            assert [await slow, await later] == stage.runs
+            assert await own_read
+            assert members["a"].status().ballot == ballot
+
+    run(main())
+
+
+@pytest.mark.essential
+def test_callbacks_wait_and_a_deposed_master_discards_its_run(tmp_path):
+    told = Told()
+
+    async def main():
+        async with ledgers(tmp_path, handler=told) as (members, stage):
+            await members["b"].call(Ledger.token)
+            before = list(told.masterships)
+            slow = await held_call(members, stage, "b")
+            await members["c"].transfer_master("b")
+            await until(lambda: len(stage.runs) == 2 and not members["a"].is_master)
+            assert told.masterships == before
+            stage.may_leave.set()
+            assert [await slow] == stage.runs[1:] == await members["a"].read(texts)
+            await until(lambda: told.masterships != before)
+
+    run(main())
+
+
+def test_cancelled_caller_does_not_cancel_its_call(tmp_path):
+    async def main():
+        async with ledgers(tmp_path, "a") as (members, stage):
+            slow = await held_call(members, stage)
+            slow.cancel()
+            stage.may_leave.set()
+            await members["a"].call(Ledger.add)
+            assert await members["a"].read(texts) == stage.runs
+
+    run(main())
+
+
+def test_close_waits_for_the_call_and_logs_nothing_of_it(tmp_path):
+    async def main():
+        async with ledgers(tmp_path, "a") as (members, stage):
+            slow = await held_call(members, stage)
+            closing = asyncio.ensure_future(members.stop("a"))
+            assert isinstance(await error_of(slow), OutcomeUnknownError)
+            assert not closing.done()
+            stage.may_leave.set()
+            await closing
+            assert await (await members.start("a", state=Ledger())).read(texts) == []
+
+    run(main())
+
+
+@pytest.mark.essential
+def test_call_that_never_returns_is_named_and_stops_its_member(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(slow_calls, "LOOK_SECONDS", 0.002)
+    monkeypatch.setattr(slow_calls, "REPORT_SECONDS", 0.004)
+
+    async def main():
+        async with ledgers(tmp_path, "a") as (members, stage):
+            member = members["a"]
+            slow = await held_call(members, stage)
+            await until(lambda: "has not returned" in caplog.text)
+            assert "in add_slowly" in caplog.text
+            assert "has not returned" in member.status().methods["add_slowly"].slowness
+            monkeypatch.setattr(slow_calls, "STOP_SECONDS", 0.0)
+            with pytest.raises(BrokenInvariantError, match=r"Ledger\.add_slowly has not returned"):
+                await member.wait_closed()
+            assert isinstance(await error_of(slow), OutcomeUnknownError)
+            assert await (await members.start("a", state=Ledger())).call(Ledger.fill, 1) == 1
+
+    run(main())
+
+
+@pytest.mark.essential
+def test_blocking_call_inside_a_method_raises_at_once(tmp_path, monkeypatch):
+    with closing(Ports()) as ports:
+        where = {"members": {"a": ports.take()}, "directory": tmp_path}
+        member = sync.Participant(cluster="c", member="a", state=Ledger(), **where)
+        member.start()
+    with closing(member):
+        monkeypatch.setattr(stages[-1], "action", lambda: member.call(Ledger.add))
+        with pytest.raises(ApplyError, match="BlockingCallError"):
+            member.call(Ledger.act)
+        assert member.read(texts) == []
+
+
+def test_step_that_holds_the_interpreter_is_named_with_the_setting(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(call_thread, "WAIT_SECONDS", 30)
+
+    async def main():
+        async with ledgers(tmp_path, "ab") as (members, stage):
+            driver = driver_of(members["a"])
+            clock = driver.clock
+            stage.action = lambda: setattr(driver, "clock", lambda: clock() + 3.5)
+            monkeypatch.setattr(driver.executor, "_deliver", lambda _: None)
+            call = asyncio.ensure_future(members["a"].call(Ledger.act))
+            await until(lambda: "during Ledger.act" in caplog.text)
+            assert "election_timeout_seconds (3)" in caplog.text
+            call.cancel()
+
+    run(main())
