@@ -1,5 +1,6 @@
 """The work and the log bytes of a call grow with its change, and not with the values it uses."""
 
+import gc
 from random import Random
 
 import pytest
@@ -7,7 +8,7 @@ import pytest
 from clusterconsensus import DivergedError
 from clusterconsensus.machine.cells.stored.deltas import delta_of, patched
 from clusterconsensus.machine.cells.stored.store import CONSTANTS
-from clusterconsensus.machine.cells.values import constants, reader, writer
+from clusterconsensus.machine.cells.values import chunks, constants, reader, writer
 from tests.machine.cells.kit import Members, check_invariants, class_of
 
 App = class_of(
@@ -153,3 +154,55 @@ def test_delta_for_a_corrupt_cell_is_refused_before_anything_changes():
     with pytest.raises(DivergedError, match="corrupt"):
         follower.apply(members.last.writes)
     assert follower.digest == digest
+
+
+@pytest.mark.parametrize("cls", ["dict", "OrderedDict", "Counter"])
+@pytest.mark.parametrize("seed", [pytest.param(n, marks=pytest.mark.slow) for n in range(2)])
+def test_large_dict_equals_a_plain_one_after_random_changes_and_failures(cls, seed, monkeypatch):
+    monkeypatch.setattr(chunks, "MAX_SIMPLE_CHUNK", 64)
+    rng = Random(seed)
+    members = Members(App, 1)
+    plain = {"d": dict.fromkeys(range(600), 0)}
+    members.run(f"self.value = {cls}(dict.fromkeys(range(600), 0))")
+    for _ in range(60):
+        key = rng.randrange(700)
+        code = rng.choice(
+            [
+                f"d[{key}] = {rng.choice(['1', '0.0', '[]'])}",
+                f"d[{key}] = d.pop({key}, 2)",
+                f"d.update({{n: 3 for n in range({key}, {key + 50}) if n not in d}})",
+                "for _ in range(min(20, len(d))): d.popitem()",
+            ]
+        )
+        with pytest.raises(ZeroDivisionError):
+            members.run(f"self.value[{key}] = 'lost'; 1 / 0")
+        exec(code, plain)
+        members.run(f"d = self.value\n{code}")
+        assert members.run("result = repr([*self.value.items()])") == repr([*plain["d"].items()])
+        assert members.last.writes == b""
+    check_invariants(members.master)
+
+
+@pytest.mark.essential
+def test_call_hashes_only_the_keys_of_the_changed_chunks_of_a_large_dict(monkeypatch):
+    members = Members(App, 1)
+    members.run("self.value = {Sale(n): Sale(n) for n in range(1200)}")
+    members.run("self.value[Sale(700)] = None")
+    sale = type(next(iter(members.master.state.value)))
+    hashed = []
+    monkeypatch.setattr(sale, "__hash__", lambda each: hashed.append(1) or hash((each.number,)))
+    assert members.run("result = self.value[Sale(700)]") is None
+    assert len(hashed) < 300
+    assert not any(each.watch for each in members.master.replica.source.cache.values())
+
+
+@pytest.mark.essential
+def test_working_objects_are_freed_without_the_collector():
+    members = Members(App, 1)
+    members.run("self.value = deque(range(2000))")
+    gc.disable()
+    try:
+        members.run("import weakref; computed.append(weakref.ref(self.value))")
+        assert members.run("result = computed.pop()() is None")
+    finally:
+        gc.enable()

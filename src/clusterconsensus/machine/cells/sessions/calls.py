@@ -7,7 +7,7 @@ from typing import Any
 
 from clusterconsensus.machine.cells.indexing.overlay import Draft, Overlay
 from clusterconsensus.machine.cells.indexing.tables import TableIndex
-from clusterconsensus.machine.cells.scope import IndexedTable
+from clusterconsensus.machine.cells.scope import CellScope, IndexedTable
 from clusterconsensus.machine.cells.sessions.declaration import Declaration
 from clusterconsensus.machine.cells.sessions.results import detach
 from clusterconsensus.machine.cells.sessions.savepoints import Savepoint
@@ -102,6 +102,7 @@ class Call(ABC):
         """End the session. What a method has kept is then no part of the state."""
         self.is_open = False
         self.scope.clear()
+        self.scope = CellScope()  # without that cycle, the working objects are freed at once
         self.opened.clear()
         self.overlays.clear()
         self.machine = None

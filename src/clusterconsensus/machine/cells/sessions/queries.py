@@ -5,6 +5,7 @@ from itertools import islice
 from typing import Any
 
 from clusterconsensus.codec.kinds import MUTABLE_CONTAINERS
+from clusterconsensus.machine.cells.scope import CellScope
 from clusterconsensus.machine.cells.sessions.cache import Cache
 from clusterconsensus.machine.cells.sessions.reads import Read, changed_outside_call
 from clusterconsensus.machine.cells.sessions.replica import Replica
@@ -123,6 +124,7 @@ class _Query(Read):
     def close(self) -> None:
         """End the session."""
         self._scope.clear()
+        self._scope = CellScope()  # without that cycle, the query is freed at once
         self.machine = None
         while self._tables:
             self._tables.pop().close()

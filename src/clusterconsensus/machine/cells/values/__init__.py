@@ -5,6 +5,6 @@ and no validator or hook of the application runs.
 
 ``forms`` defines a form. ``built_ins``, ``records`` and ``classes`` have the forms of all types,
 and ``codec`` collects those of one class. A ``writer`` makes cells, and a ``reader`` makes new
-objects from them. ``constants`` keeps large immutable values between calls, and ``chunks`` finds
-the unchanged parts of a large container.
+objects from them. ``constants`` keeps large immutable values between calls, and ``templates``
+large dicts. ``chunks`` finds the unchanged parts of a large container.
 """

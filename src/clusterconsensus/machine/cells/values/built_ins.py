@@ -78,8 +78,8 @@ def _deque(tag: int, cls: Any) -> Form:
     )
 
 
-def _check_distinct(made: Any, keys: list[Any], reader: Reading) -> None:
-    if len(made) < len(keys):
+def _check_distinct(made: Any, count: int, reader: Reading) -> None:
+    if len(made) < count:
         reader.loss = f"stored keys of a {type(made).__name__} have become equal"
 
 
@@ -90,7 +90,7 @@ def _set(tag: int, cls: Any) -> Form:
             made = cls(members)
         else:
             made.update(members)
-        _check_distinct(made, members, reader)
+        _check_distinct(made, len(members), reader)
         if type(tree[1]) is dict:
             reader.remember(made, tree[1])
         return made
@@ -117,13 +117,13 @@ def _mapping(tag: int, cls: Any) -> Form:
         return [tag, writer.lane(value, value), writer.lane(value.values(), value, 1)]
 
     def build(tree: Tree, reader: Reading, made: Any = None) -> Any:
-        keys, values = reader.keys(tree[1]), reader.lane(tree[2])
+        pairs, count = reader.pairs(tree[1], tree[2])
         if cls is frozendict:
-            made = frozendict(zip(keys, values, strict=False))
+            made = frozendict(pairs)
         else:
             made = cls() if made is None else made
-            update(made, zip(keys, values, strict=False))
-        _check_distinct(made, keys, reader)
+            update(made, pairs)
+        _check_distinct(made, count, reader)
         if type(tree[1]) is dict or type(tree[2]) is dict:
             reader.remember(made, tree[1], tree[2])
         return made

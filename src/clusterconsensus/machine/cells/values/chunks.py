@@ -6,17 +6,20 @@ them. Equality would not do, since it takes 1.0 for 1.
 """
 
 from collections.abc import Collection, Iterator, Sequence
-from itertools import chain, compress, count, pairwise, repeat
+from itertools import chain, compress, count, islice, pairwise, repeat
 from operator import is_, is_not
 from typing import Any
 
 from clusterconsensus.machine.cells.stored.trees import HAS_LINKS, Tree, unpack
 from clusterconsensus.machine.cells.values.constants import Constants, Lanes
-from clusterconsensus.machine.cells.values.forms import CHUNKS, Cells
+from clusterconsensus.machine.cells.values.forms import CHUNKS, SMALL, Cells
 
 LONG_LANE = 64
 """A lane with this many items may have chunks."""
 MAX_CHUNK = 256
+MAX_SIMPLE_CHUNK = 1024
+"""The limit for numbers and short texts, which are far quicker to encode again."""
+_SHORT_TEXT = 40
 MIN_CHUNK = 32
 """A shorter run of items stays in the container's own cell, so that an append makes no chunk."""
 _MISSES_BEFORE_SHIFT = 4
@@ -26,9 +29,15 @@ type Chunk = tuple[int, bytes, Sequence[Any]]
 """The position of a chunk's first item in a lane, its name, and its items."""
 
 
-def pieces(size: int) -> Iterator[tuple[int, int]]:
+def max_chunk(item: Any) -> int:
+    """Return the size limit for a chunk that begins with an item, or with its tree."""
+    is_simple = type(item) in SMALL or (type(item) is str and len(item) <= _SHORT_TEXT)
+    return MAX_SIMPLE_CHUNK if is_simple else MAX_CHUNK
+
+
+def pieces(size: int, limit: int) -> Iterator[tuple[int, int]]:
     """Cut a run into even pieces, so that no remainder is too short for a chunk."""
-    piece_count = -(-size // MAX_CHUNK)
+    piece_count = -(-size // limit)
     return pairwise(size * number // piece_count for number in range(piece_count + 1))
 
 
@@ -94,12 +103,37 @@ NOTHING_LOADED = Loaded(Constants(), {}, {})
 """With this, a writer encodes all values afresh."""
 
 
-def split_chunks(chunks: list[Chunk], items: list[Any]) -> tuple[list[Chunk], list[Chunk]]:
-    """Return the chunks that a lane still has, at their new positions, and the others."""
+def count_leading(chunks: list[Chunk], items: Collection[Any]) -> int:
+    """Return with how many of its stored chunks a lane still begins."""
+    following, size, end = iter(items), len(items), 0
+    for number, (position, _, own) in enumerate(chunks):
+        if position != end or (end := end + len(own)) > size or any(map(is_not, own, following)):  # noqa: B912
+            return number
+    return len(chunks)
+
+
+def items_from(items: Any, start: int) -> list[Any]:
+    """Return the items of a lane from a position on, without passing the earlier ones."""
+    if type(items) is list:
+        return items[start:] if start else items
+    if start < len(items) // 4:
+        return list(islice(items, start, None))
+    last = list(islice(reversed(items), len(items) - start))
+    last.reverse()
+    return last
+
+
+def split_chunks(
+    chunks: list[Chunk], items: list[Any], offset: int
+) -> tuple[list[Chunk], list[Chunk]]:
+    """Return the chunks that a lane still has, at their positions in ``items``, and the others.
+
+    Those are the items of the lane from an offset on.
+    """
     kept: list[Chunk] = []
     others: list[Chunk] = []
     finder = _Finder(items)
-    done = shift = miss_count = 0
+    done, shift, miss_count = 0, -offset, 0
     for chunk in chunks:
         position, name, own = chunk
         start = position + shift

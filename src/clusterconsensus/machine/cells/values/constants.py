@@ -11,6 +11,8 @@ from hashlib import sha256
 from operator import sub
 from typing import Any
 
+from clusterconsensus.machine.cells.values.templates import Template
+
 MIN_SWEPT_BYTES = 2 * 2**20
 """The cache is swept when it has taken in this many bytes of cells, or as many as it had kept."""
 _HASH_BYTES = 23
@@ -73,6 +75,8 @@ class Constants(dict[bytes, Constant]):
         self.names: dict[int, bytes] = {}
         """By the id of the value."""
         self.lanes: Lanes = {}
+        self.templates: dict[bytes, Template] = {}
+        """By the name of the chunk with the first keys."""
         self._room_bytes = MIN_SWEPT_BYTES
 
     def add(self, name: bytes, constant: Constant) -> None:
@@ -87,6 +91,7 @@ class Constants(dict[bytes, Constant]):
         for name in names:
             if constant := self.pop(name, None):
                 del self.names[id(constant.value)]
+                self.templates.pop(name, None)
                 for key in constant.lanes:
                     del self.lanes[key]
 

@@ -105,6 +105,9 @@ class Reading(Protocol):
     def keys(self, lane: Lane) -> list[Any]:
         """Like ``lane``, for items that will be hashed."""
 
+    def pairs(self, keys: Lane, values: Lane) -> tuple[Any, int]:
+        """Return the items of a mapping, as an argument for ``dict``, and their number."""
+
     def remember(self, container: object, *lanes: Lane) -> None:
         """Note the lanes from which a container was made, if one of them is long."""
 

@@ -24,6 +24,7 @@ from clusterconsensus.machine.cells.values.forms import (
     UnreadableError,
 )
 from clusterconsensus.machine.cells.values.plain_writer import PlainWriter
+from clusterconsensus.machine.cells.values.templates import MIN_RUNS, Run, Template, joined
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,10 +99,23 @@ class Reader:
         if type(lane) is list:
             builders = self.builders
             return [builders[each[0]](each, self) if type(each) is list else each for each in lane]
-        items: list[Any] = []
-        for segment in lane[CHUNKS]:
-            items += self.values(segment) if type(segment) is list else self.constant(segment)
-        return items
+        return joined(self._runs(lane))
+
+    def _runs(self, lane: Lane) -> list[Run]:
+        values, constant = self.values, self.constant
+        return [values(each) if type(each) is list else constant(each) for each in lane[CHUNKS]]
+
+    def pairs(self, keys: Lane, values: Lane) -> tuple[Any, int]:
+        """Return the items of a mapping, as an argument for ``dict``, and their number."""
+        has_chunks = type(keys) is type(values) is dict and len(keys[CHUNKS]) >= MIN_RUNS
+        if not has_chunks or type(first := keys[CHUNKS][0]) is list or self._skips_keys:
+            listed = self.keys(keys)
+            return zip(listed, self.lane(values), strict=False), len(listed)
+        key_runs, value_runs, cache = self._runs(keys), self._runs(values), self.source.cache
+        template = cache.templates.get(first) or Template()
+        if first in cache:
+            cache.templates[first] = template
+        return template.items_of(key_runs, value_runs), sum(map(len, key_runs))
 
     def remember(self, container: object, *lanes: Lane) -> None:
         """Note the lanes from which a container was made, so that a writer can reuse chunks."""

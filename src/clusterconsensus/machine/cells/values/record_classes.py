@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import cached_property, partial
+from itertools import starmap
 from types import MemberDescriptorType
 from typing import Any
 
@@ -43,10 +44,11 @@ def _allows_assignment(cls: type) -> bool:
     return is_plain_subclass or is_model(cls) or is_named_tuple(cls)
 
 
-def _may_cache(member: object) -> bool:
+def _may_cache(name: str, member: object) -> bool:
     """Return whether a member of a class works like ``cached_property``."""
-    is_method = callable(member) or isinstance(member, classmethod)
-    return not is_method and hasattr(member, "__get__") and not hasattr(member, "__set__")
+    if name.startswith("__") or callable(member) or isinstance(member, classmethod):
+        return False
+    return hasattr(member, "__get__") and not hasattr(member, "__set__")
 
 
 class RecordClass:
@@ -72,7 +74,7 @@ class RecordClass:
         members = [item for base in cls.__mro__ for item in vars(base).items()]
         self.caches = _NO_DATA | {name for name, each in members if type(each) is cached_property}
         """The names in an instance's dict that are not stored."""
-        may_grow = _allows_assignment(cls) or any(_may_cache(each) for _, each in members)
+        may_grow = _allows_assignment(cls) or any(starmap(_may_cache, members))
         self.is_open = self.has_dict and may_grow and not has_identity
         """Whether an instance is frozen, but can still gain an attribute."""
         self.allocate = _allocator(cls)

@@ -7,10 +7,12 @@ from typing import Any
 from clusterconsensus.machine.cells.stored.trees import CONSTANT, OBJECT, Tree, pack, pack_cell
 from clusterconsensus.machine.cells.values.chunks import (
     LONG_LANE,
-    MAX_CHUNK,
     MIN_CHUNK,
     Chunk,
     Loaded,
+    count_leading,
+    items_from,
+    max_chunk,
     pieces,
     split_chunks,
 )
@@ -199,12 +201,15 @@ class Writer(PlainWriter):
         """Return a lane of a container. A long one reuses the chunks that are unchanged."""
         if len(items) < LONG_LANE:
             return self.trees(items)
-        listed = items if type(items) is list else list(items)
-        kept, others = split_chunks(self._loaded.chunks(container, position, listed), listed)
+        chunks = self._loaded.chunks(container, position, items)
+        leading = chunks[: count_leading(chunks[:-1], items)]  # the last one may have to grow
+        offset = leading[-1][0] + len(leading[-1][2]) if leading else 0
+        listed = items_from(items, offset)
+        kept, others = split_chunks(chunks[len(leading) :], listed, offset)
         if kept and _can_grow(kept[-1], len(listed) - kept[-1][0]):
             others.append(kept.pop())
         known = self._loaded.trees_in(others)
-        segments: list[Any] = []
+        segments: list[Any] = [name for _, name, _ in leading]
         done = 0
         for start, name, own in kept:
             if start > done:
@@ -241,7 +246,7 @@ class Writer(PlainWriter):
         if self._mutable_count != mutable_count or len(trees) < MIN_CHUNK:
             return [trees] if trees else []
         links = set(self._take_links(link_count))
-        runs = [trees[start:end] for start, end in pieces(len(trees))]
+        runs = [trees[start:end] for start, end in pieces(len(trees), max_chunk(trees[0]))]
         return [self._store({CHUNKS: [run]}, _links_in(run, links)) for run in runs]
 
     def _lane_of(self, segments: list[Any]) -> Lane:
@@ -256,7 +261,7 @@ class Writer(PlainWriter):
 
 def _can_grow(last: Chunk, size: int) -> bool:
     """Return whether the last chunk should take in the new items after it, to have some size."""
-    return len(last[2]) + MIN_CHUNK <= size <= MAX_CHUNK
+    return len(last[2]) + MIN_CHUNK <= size <= max_chunk(last[2][0])
 
 
 def _lists_in(trees: list[Tree]) -> Iterator[list[Tree]]:
