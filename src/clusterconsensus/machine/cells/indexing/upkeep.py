@@ -11,7 +11,7 @@ from clusterconsensus.machine.cells.stored.store import CONSTANTS, OBJECTS, Chan
 from clusterconsensus.machine.cells.values.constants import Constants
 from clusterconsensus.machine.cells.values.forms import UnreadableError
 from clusterconsensus.machine.cells.values.reader import Reader, Source
-from clusterconsensus.machine.indexes.definition import NO_ROW, Definition
+from clusterconsensus.machine.indexes.definition import LEFT_OUT, NO_ROW, Definition
 from clusterconsensus.machine.indexes.entries import Entries
 
 
@@ -166,15 +166,16 @@ class _Batch:
             is_inserted = key not in section.cells or (key in cells and cells[key][1] is None)
             cells[key] = key if is_inserted else NO_ROW, cell
         for key, (new_key, cell) in cells.items():
-            old, _ = _row(self._before, section.get(key))
+            is_stored = key in section.cells
+            old = _row(self._before, section[key])[0] if is_stored else NO_ROW
             new, fault = _row(self.after, cell)
             if fault or built.unreadable:
                 self._faults.append((built, key, fault))
             for entries in built.values():
-                was = entries.definition.entry_of(key, old)
+                was = entries.definition.entry_of(key, old) if is_stored else LEFT_OUT
                 now = entries.definition.entry_of(key, new)
                 if was != now or new_key is not NO_ROW:
-                    old_key = stored_key(section.cells, key)
+                    old_key = stored_key(section.cells, key) if is_stored and cell else key
                     kept_key = old_key if new_key is NO_ROW else new_key
                     self._moves.append(_Move(entries, new, old_key, was, kept_key, now))
 

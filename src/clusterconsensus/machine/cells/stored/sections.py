@@ -85,14 +85,20 @@ class Section:
             raise CorruptError
         return sealed[SEAL_BYTES:]
 
+    def differing(self, cells: Mapping[Any, bytes]) -> dict[Any, bytes]:
+        """Return those of some cells that the section does not have under their keys."""
+        sealed = self.cells.get
+        return {key: cell for key, cell in cells.items() if cell != sealed(key, b"")[SEAL_BYTES:]}
+
     def tree_of(self, key: Any, keys: Keys) -> Tree:
         """Return the tree by which all members find a stored key."""
         return unpack(self.spellings[key]) if key in self.spellings else keys.key_tree(key)
 
     def tree_of_equal(self, key: Any, keys: Keys) -> Tree:
         """Like ``tree_of``, for a key that may only equal the stored one, as an enum's member."""
-        is_exact = type(key) in (str, int) or key in self.spellings
-        return self.tree_of(key if is_exact else stored_key(self.cells, key), keys)
+        if key in self.spellings:
+            return unpack(self.spellings[key])
+        return key if type(key) in (str, int) else self.tree_of(stored_key(self.cells, key), keys)
 
     def resolve(
         self, trees: Sequence[Tree], are_kept: Iterable[object], keys: Keys
