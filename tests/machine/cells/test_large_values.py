@@ -87,6 +87,13 @@ def test_equal_number_of_another_type_in_a_large_list_is_a_write():
     assert [repr(members.follower.state.value[n]) for n in (4, 5, 200)] == ["1", "1.0", "True"]
 
 
+def test_change_among_long_texts_logs_little():
+    members = Members(App)
+    members.run("self.value = [str(n).ljust(900, '.') for n in range(600)]")
+    members.run("self.value[300] = 'new'")
+    assert len(members.last.writes) < 500
+
+
 def test_change_among_many_mutable_records_logs_little():
     members = Members(App)
     members.run("self.value = [Person(f'name {n}') for n in range(2000)]")
@@ -159,7 +166,7 @@ def test_delta_for_a_corrupt_cell_is_refused_before_anything_changes():
 @pytest.mark.parametrize("cls", ["dict", "OrderedDict", "Counter"])
 @pytest.mark.parametrize("seed", [pytest.param(n, marks=pytest.mark.slow) for n in range(2)])
 def test_large_dict_equals_a_plain_one_after_random_changes_and_failures(cls, seed, monkeypatch):
-    monkeypatch.setattr(chunks, "MAX_SIMPLE_CHUNK", 64)
+    monkeypatch.setattr(chunks, "MAX_SIMPLE_CHUNK", 128)
     rng = Random(seed)
     members = Members(App, 1)
     plain = {"d": dict.fromkeys(range(600), 0)}
@@ -186,13 +193,13 @@ def test_large_dict_equals_a_plain_one_after_random_changes_and_failures(cls, se
 @pytest.mark.essential
 def test_call_hashes_only_the_keys_of_the_changed_chunks_of_a_large_dict(monkeypatch):
     members = Members(App, 1)
-    members.run("self.value = {Sale(n): Sale(n) for n in range(1200)}")
+    members.run("self.value = {Sale(n): Sale(n) for n in range(2400)}")
     members.run("self.value[Sale(700)] = None")
     sale = type(next(iter(members.master.state.value)))
     hashed = []
     monkeypatch.setattr(sale, "__hash__", lambda each: hashed.append(1) or hash((each.number,)))
     assert members.run("result = self.value[Sale(700)]") is None
-    assert len(hashed) < 300
+    assert len(hashed) <= chunks.MAX_CHUNK + 1
     assert not any(each.watch for each in members.master.replica.source.cache.values())
 
 

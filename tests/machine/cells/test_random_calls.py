@@ -49,7 +49,7 @@ FAULTS = {
         cache.Cache, "follow", "if OBJECTS in changes.cells", "if False"
     ),
     "a savepoint misses the rows": (
-        views.WorkingTable, "__getitem__", "self._caller.protect(row)", "pass"
+        views.WorkingTable, "__getitem__", "caller.protect(row)", "pass"
     ),
     "a savepoint misses the arguments": (
         calls.Call, "call", "[*args[1:], *named.values()]", "[]"

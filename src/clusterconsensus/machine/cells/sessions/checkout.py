@@ -1,11 +1,12 @@
 """Decodes cells into new objects, and later encodes those objects again."""
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from threading import RLock
 from typing import Any
 
-from clusterconsensus.machine.cells.stored.links import Address
+from clusterconsensus.machine.cells.stored.sections import SEAL_BYTES
 from clusterconsensus.machine.cells.stored.store import ATTRIBUTES, OBJECTS, Store
 from clusterconsensus.machine.cells.values.chunks import NOTHING_LOADED, Loaded
 from clusterconsensus.machine.cells.values.forms import UnreadableError, UnstorableError
@@ -48,7 +49,8 @@ class Checkout:
         self._owner = owner
         self._store = store
         self.reader = Reader(source)
-        self.loaded: list[Address] = []
+        self.loaded: defaultdict[str, list[Any]] = defaultdict(list)
+        """The keys, by section."""
         self.refusal: UnreadableError | None = None
         """Why the class could not load a cell whole. A method that catches this still fails."""
         self._lock = RLock()  # a method may use threads
@@ -61,12 +63,12 @@ class Checkout:
         """
         with self._lock:
             try:
-                value = self.reader.read(self._store[section][key])
+                value = self.reader.read(self._store[section].cells[key][SEAL_BYTES:])
                 if self.reader.loss:
                     raise UnreadableError(self.reader.loss)
             except UnreadableError as error:
                 raise self.refuse(attribute_of(section, key), str(error)) from None
-            self.loaded.append((section, key))
+            self.loaded[section].append(key)
             return value
 
     def refuse(self, attribute: str, reason: str) -> UnreadableError:
@@ -78,10 +80,10 @@ class Checkout:
     def pristine(self) -> tuple[Checkout, Roots]:
         """Load the same cells again, to show what they give if nothing changes them."""
         other = Checkout(self._owner, self._store, self.reader.source)
-        roots: dict[str, dict[Any, Any]] = {}
-        for section, key in dict.fromkeys(self.loaded):
-            roots.setdefault(section, {})[key] = other.load(section, key)
-        return other, roots
+        return other, {
+            section: {key: other.load(section, key) for key in dict.fromkeys(keys)}
+            for section, keys in self.loaded.items()
+        }
 
     def held_by_others(self) -> list[int]:
         """Return the loaded shared objects that a cell outside this checkout links.
@@ -90,7 +92,8 @@ class Checkout:
         working value still reaches it.
         """
         objects = self.reader.objects
-        inside = {*self.loaded, *((OBJECTS, number) for number in objects)}
+        sections = (*self.loaded.items(), (OBJECTS, objects))
+        inside = {(section, key) for section, keys in sections for key in keys}
         return [number for number in objects if not self._store.links.holders[number] <= inside]
 
     def encode(

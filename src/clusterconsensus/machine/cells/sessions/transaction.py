@@ -145,11 +145,12 @@ class Transaction(Call):
         A value of another version gets other bytes although it was only read. If there is any,
         the cells are also compared with those that the unchanged values would get.
         """
-        differing = _without(encoded.cells, self._store.__getitem__)
+        changed = ((name, self._store[name].differing(own)) for name, own in encoded.cells.items())
+        differing = {name: cells for name, cells in changed if cells}
         if differing and encode_pristine and self.checkout.reader.is_converted:
             pristine = encode_pristine(*self.checkout.pristine())
             if pristine.writer.next_number == self._store.next_number:  # it has no new objects
-                return _without(differing, lambda name: pristine.cells.get(name, {}))
+                return _without(differing, pristine.cells)
         return differing
 
     def _table_writes(
@@ -179,11 +180,11 @@ class Transaction(Call):
         enforce_replacement(old, new, rows, self.version)
 
 
-def _without(cells: Cells, others_in: Callable[[str], Any]) -> Cells:
+def _without(cells: Cells, others: Cells) -> Cells:
     """Return the cells that differ from the others with their keys. No section is left empty."""
     differing = {}
     for name, own in cells.items():
-        other = others_in(name).get
+        other = others.get(name, {}).get
         if changed := {key: cell for key, cell in own.items() if cell != other(key)}:
             differing[name] = changed
     return differing

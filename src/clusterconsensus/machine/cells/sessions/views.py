@@ -116,7 +116,9 @@ class WorkingTable(_View):
         return key in draft.rows or (key in draft.stored and key not in draft.gone)
 
     def __getitem__(self, key: Any) -> Any:
-        draft = self._open_draft()
+        caller, draft = self._caller, self.draft
+        if not caller.is_open:
+            raise kept_too_long(self._name)
         row = draft.rows.get(key, _ABSENT)
         if row is _ABSENT:
             if key not in draft.stored or key in draft.gone:
@@ -125,8 +127,8 @@ class WorkingTable(_View):
             # Another thread of the method may load it meanwhile.
             row = draft.rows.setdefault(key, self._rows.load(key))
             draft.touched.append(key)
-        if self._caller.undo_steps is not None:
-            self._caller.protect(row)
+        if caller.undo_steps is not None:
+            caller.protect(row)
         return row
 
     def __setitem__(self, key: Any, row: Any) -> None:
@@ -226,10 +228,13 @@ class WorkingTable(_View):
                 return
 
     def _while_unchanged(self, keys: Iterator[Any], key_changes: int) -> Iterator[Any]:
-        while self._key_changes == key_changes:
-            if (key := next(keys, _ABSENT)) is _ABSENT:
+        if self._key_changes == key_changes:
+            for key in keys:
+                yield key
+                if self._key_changes != key_changes:
+                    break
+            else:
                 return
-            yield key
         raise RuntimeError("dictionary changed size during iteration")
 
 

@@ -5,21 +5,23 @@ unchanged if the container still has these very objects, which is far quicker to
 them. Equality would not do, since it takes 1.0 for 1.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from itertools import chain, compress, count, islice, pairwise, repeat
 from operator import is_, is_not
 from typing import Any
 
-from clusterconsensus.machine.cells.stored.trees import HAS_LINKS, Tree, unpack
+from clusterconsensus.codec.kinds import SIMPLE
+from clusterconsensus.machine.cells.stored.trees import HAS_LINKS, Tree, pack, unpack
 from clusterconsensus.machine.cells.values.constants import Constants, Lanes
-from clusterconsensus.machine.cells.values.forms import CHUNKS, SMALL, Cells
+from clusterconsensus.machine.cells.values.forms import CHUNKS, Cells
 
 LONG_LANE = 64
 """A lane with this many items may have chunks."""
-MAX_CHUNK = 256
-MAX_SIMPLE_CHUNK = 1024
-"""The limit for numbers and short texts, which are far quicker to encode again."""
-_SHORT_TEXT = 40
+MAX_CHUNK = 512
+MAX_SIMPLE_CHUNK = 2048
+"""The limit for numbers and texts, which are far quicker to encode again."""
+_CHUNK_BYTES = 64 * 1024
+"""Large items form chunks of about this size, so that the log can have a delta of each."""
 MIN_CHUNK = 32
 """A shorter run of items stays in the container's own cell, so that an append makes no chunk."""
 _MISSES_BEFORE_SHIFT = 4
@@ -31,14 +33,21 @@ type Chunk = tuple[int, bytes, Sequence[Any]]
 
 def max_chunk(item: Any) -> int:
     """Return the size limit for a chunk that begins with an item, or with its tree."""
-    is_simple = type(item) in SMALL or (type(item) is str and len(item) <= _SHORT_TEXT)
-    return MAX_SIMPLE_CHUNK if is_simple else MAX_CHUNK
+    return MAX_SIMPLE_CHUNK if type(item) in SIMPLE else MAX_CHUNK
 
 
-def pieces(size: int, limit: int) -> Iterator[tuple[int, int]]:
-    """Cut a run into even pieces, so that no remainder is too short for a chunk."""
-    piece_count = -(-size // limit)
-    return pairwise(size * number // piece_count for number in range(piece_count + 1))
+def pieces(trees: list[Tree], *, is_scattered: bool) -> list[list[Tree]]:
+    """Cut a run into even pieces, so that no remainder is too short for a chunk.
+
+    Each chunk costs every call a little, and a changed one costs by its size. So a short run gets
+    smaller pieces if the call has changed many places, as in a heap.
+    """
+    size, limit = len(trees), max_chunk(trees[0])
+    if is_scattered and size <= 2 * limit:
+        limit //= 4
+    piece_count = max(-(-size // limit), min(len(pack(trees)) // _CHUNK_BYTES, size // MIN_CHUNK))
+    bounds = pairwise(size * number // piece_count for number in range(piece_count + 1))
+    return [trees[start:end] for start, end in bounds]
 
 
 class Loaded:
@@ -113,14 +122,14 @@ def count_leading(chunks: list[Chunk], items: Collection[Any]) -> int:
 
 
 def items_from(items: Any, start: int) -> list[Any]:
-    """Return the items of a lane from a position on, without passing the earlier ones."""
+    """Return the items of a lane from a position on, in the quickest way."""
     if type(items) is list:
         return items[start:] if start else items
-    if start < len(items) // 4:
-        return list(islice(items, start, None))
-    last = list(islice(reversed(items), len(items) - start))
-    last.reverse()
-    return last
+    if start > len(items) // 2:
+        return list(islice(reversed(items), len(items) - start))[::-1]
+    listed = list(items)
+    del listed[:start]
+    return listed
 
 
 def split_chunks(

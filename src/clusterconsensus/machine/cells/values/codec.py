@@ -16,6 +16,7 @@ from clusterconsensus.machine.cells.values.reader import LINK_BUILDERS, Forms, R
 from clusterconsensus.machine.table_views import VIEW_IN_VALUE, is_view
 
 _OWN_TREES = frozenset({str, int, bytes})
+_are_own_types = _OWN_TREES.issuperset
 _TUPLE, _ = BUILT_INS[tuple]
 
 
@@ -66,7 +67,7 @@ class KeyCodec:
 
     def key_tree(self, key: Any) -> Tree:
         """Return the tree of a key."""
-        if type(key) is tuple and _are_own_trees(key):  # a shortcut
+        if type(key) is tuple and _are_own_types(map(type, key)):  # a shortcut
             return [_TUPLE, list(key)]
         return key if type(key) in _OWN_TREES else PlainWriter(self._forms.by_type).tree(key)
 
@@ -74,7 +75,7 @@ class KeyCodec:
         """Return a key or an ``Opaque``, and whether it consists only of built-in types."""
         if type(tree) is not list:
             return tree, True
-        if tree[0] == _TUPLE and _are_own_trees(tree[1]):  # a shortcut
+        if tree[0] == _TUPLE and _are_own_types(map(type, tree[1])):  # a shortcut
             return tuple(tree[1]), True
         try:
             return plain_reader(_BUILT_IN).value(tree), True
@@ -90,14 +91,12 @@ class KeyCodec:
     def check_keys(self, keys: Iterable[Any]) -> None:
         """Raise ``UnstorableError`` unless every member would find some new keys again."""
         for key in keys:
-            if not (type(key) in _OWN_TREES or (type(key) is tuple and _are_own_trees(key))):
+            if not (
+                type(key) in _OWN_TREES or (type(key) is tuple and _are_own_types(map(type, key)))
+            ):
                 stored = plain_reader(self._forms).read(pack(self.key_tree(key)))
                 if fault := _fault_of(key, stored):
                     raise UnstorableError(fault)
-
-
-def _are_own_trees(parts: Iterable[Any]) -> bool:
-    return _OWN_TREES.issuperset(map(type, parts))
 
 
 def _fault_of(key: Any, copy: Any) -> str:

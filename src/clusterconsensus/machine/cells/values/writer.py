@@ -1,6 +1,7 @@
 """Makes the cells of some values."""
 
 from collections.abc import Collection, Iterator, Mapping
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -209,14 +210,15 @@ class Writer(PlainWriter):
         if kept and _can_grow(kept[-1], len(listed) - kept[-1][0]):
             others.append(kept.pop())
         known = self._loaded.trees_in(others)
+        encode = partial(self._segments, known=known, is_scattered=len(others) > 2)
         segments: list[Any] = [name for _, name, _ in leading]
         done = 0
         for start, name, own in kept:
             if start > done:
-                segments += self._segments(listed[done:start], known)
+                segments += encode(listed[done:start])
             segments.append(name)
             done = start + len(own)
-        return self._lane_of(segments + self._segments(listed[done:], known))
+        return self._lane_of(segments + encode(listed[done:]))
 
     def members(self, container: Any) -> Lane:
         """Return the lane of a set: its unchanged chunks, and then the other members."""
@@ -232,7 +234,9 @@ class Writer(PlainWriter):
             kept, others = [], container  # they are the chunks of a list that repeats an item
         return self._lane_of([*[name for _, name, _ in kept], *self._segments(others, None)])
 
-    def _segments(self, items: Collection[Any], known: dict[int, Tree] | None) -> list[Any]:
+    def _segments(
+        self, items: Collection[Any], known: dict[int, Tree] | None, *, is_scattered: bool = False
+    ) -> list[Any]:
         """Encode a run of items. It becomes chunks if it is long enough, and nothing can change.
 
         ``known`` has the trees of some items by id. It is None for the members of a set.
@@ -246,7 +250,7 @@ class Writer(PlainWriter):
         if self._mutable_count != mutable_count or len(trees) < MIN_CHUNK:
             return [trees] if trees else []
         links = set(self._take_links(link_count))
-        runs = [trees[start:end] for start, end in pieces(len(trees), max_chunk(trees[0]))]
+        runs = pieces(trees, is_scattered=is_scattered)
         return [self._store({CHUNKS: [run]}, _links_in(run, links)) for run in runs]
 
     def _lane_of(self, segments: list[Any]) -> Lane:
