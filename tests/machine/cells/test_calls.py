@@ -315,6 +315,13 @@ def test_direct_call_cannot_store_a_view(module, code):
     assert vars(app) == vars(module.App())
 
 
+def test_direct_call_that_gives_a_counter_an_attribute_is_undone():
+    app = class_of("counts: Counter[str] = Counter()")()
+    with pytest.raises(TypeError, match="attribute 'unit'"):
+        app.run("self.counts.unit = 'kg'")
+    assert vars(app.counts) == {}
+
+
 def test_direct_call_of_an_outbox_discards_a_refused_item(module):
     app = module.App()
     app.unpaid["a"] = 1

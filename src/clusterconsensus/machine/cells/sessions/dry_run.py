@@ -3,8 +3,8 @@
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import lru_cache
-from itertools import compress, islice
-from operator import not_
+from itertools import chain, compress, islice, repeat
+from operator import is_not, not_
 from typing import Any
 
 from clusterconsensus.codec.kinds import SIMPLE
@@ -15,19 +15,26 @@ from clusterconsensus.machine.cells.sessions.declaration import Declaration
 from clusterconsensus.machine.cells.sessions.nulls import forbidden_none, nones_outside_records
 from clusterconsensus.machine.cells.sessions.savepoints import Savepoint
 from clusterconsensus.machine.cells.stored.trees import Tree
+from clusterconsensus.machine.cells.values.chunks import LONG_LANE
 from clusterconsensus.machine.cells.values.forms import Lane, Role, UnstorableError, storing
 from clusterconsensus.machine.cells.values.plain_writer import PlainWriter
 from clusterconsensus.machine.cells.values.reader import Forms
 
 
 class _Visitor(PlainWriter):
-    """Passes values to their forms, and drops the trees. It visits each object once."""
+    """Passes values to their forms, and drops the trees. It visits each object once.
 
-    __slots__ = ("_pending", "_skipped", "nones")
+    Arguments:
+        skipped: The ids of the values that need no visit. The visitor adds others.
+        flat: By the id of a container, its earlier items, which need no visit either.
+    """
 
-    def __init__(self, forms: Forms, skipped: set[int]) -> None:
+    __slots__ = ("_flat", "_pending", "_skipped", "nones")
+
+    def __init__(self, forms: Forms, skipped: set[int], flat: dict[int, list[Any]]) -> None:
         super().__init__(forms.by_type)
         self._skipped = skipped
+        self._flat = flat
         self._pending: list[Any] = []
         self.nones: dict[str, str] = {}
 
@@ -48,13 +55,21 @@ class _Visitor(PlainWriter):
 
     def trees(self, values: Collection[Any]) -> list[Tree]:
         if not SIMPLE.issuperset(map(type, values)):
+            while self._flat and len(values) >= LONG_LANE:  # the items may have moved
+                self._skipped.update(map(id, self._flat.popitem()[1]))
             are_new = map(not_, map(self._skipped.__contains__, map(id, values)))
             for each in compress(values, are_new):
                 self.tree(each)
         return []
 
+    def lane(self, items: Collection[Any], container: object, position: int = 0) -> Lane:
+        if parts := self._flat.get(id(container)):  # the values of a mapping follow its keys
+            earlier = chain(parts[len(parts) // 2 :] if position else parts, repeat(None))
+            items = list(compress(items, map(is_not, items, earlier, strict=False)))
+        return self.trees(items)
+
     def members(self, container: Collection[Any]) -> Lane:
-        return self.trees(container)
+        return self.lane(container, container)
 
     def note_none(self, owner: str, field: str) -> None:
         self.nones[field] = owner
@@ -88,23 +103,25 @@ class DryRun:
             argument_count: How many of the savepoint's first objects came from the arguments.
         """
         older = {id(each) for values in loaded.values() for each in values.values()}
-        for _, parts in islice(savepoint.saved.values(), argument_count, None):
-            if not SIMPLE.issuperset(map(type, parts)):
+        flat = {}
+        for identity, (_, parts) in islice(savepoint.saved.items(), argument_count, None):
+            if identity in savepoint.flat:
+                flat[identity] = savepoint.flat[identity]
+            else:
                 older.update(map(id, parts))
         seen = older.difference(savepoint.saved)
-        found = self._nones(roots, seen)
+        found = self._nones(roots, _Visitor(self._binding.forms, seen, flat))
         if found:
             with savepoint.undone(), suppress(UnstorableError):  # the test has put that there
-                for field in self._nones(loaded, set()):
+                for field in self._nones(loaded, _Visitor(self._binding.forms, set(), {})):
                     found.pop(field, None)
         for field, (attribute, owner) in found.items():
             raise forbidden_none(f"{self._owner}.{attribute}", owner, field)
         return seen
 
-    def _nones(self, roots: Roots, skipped: set[int]) -> dict[str, tuple[str, str]]:
+    def _nones(self, roots: Roots, visitor: _Visitor) -> dict[str, tuple[str, str]]:
         """Return the attribute and the owner of each field that is wrongly None."""
         found: dict[str, tuple[str, str]] = {}
-        visitor = _Visitor(self._binding.forms, skipped)
         for name, some in by_attribute(roots).items():
             with storing(self._owner, name):
                 for values in some.values():

@@ -18,6 +18,7 @@ from clusterconsensus.machine.cells.sessions.declaration import Declaration
 from clusterconsensus.machine.cells.values.record_classes import slots_of
 
 _UNSET = sentinel("_UNSET")
+_MANY_PARTS = 32
 
 _slots_of: Callable[[type], dict[str, Any]] = lru_cache(maxsize=1024)(slots_of)
 
@@ -32,6 +33,8 @@ class Savepoint:
         self._machine_class = declaration.cls
         self.saved: dict[int, tuple[Any, list[Any]]] = {}
         """By id, each object with its parts."""
+        self.flat: dict[int, list[Any]] = {}
+        """By id, the items of each long container among them that holds nothing mutable."""
         self.unknown: set[type] = set()
         """The classes of the objects that may lead to others, such as an iterator or a view."""
 
@@ -50,11 +53,14 @@ class Savepoint:
             elif shape is not Shape.SCALAR or cls is bytearray:
                 parts = _parts_of(value)
                 self.saved[id(value)] = value, parts
-                if cls is defaultdict:  # its factory leads to no other object
+                if shape is Shape.MAPPING:
+                    pending += parts[-1:] if cls is not defaultdict else ()  # its ``__dict__``
                     parts = parts[:-1]
                 kinds = set(map(type, parts)) - atoms
                 if kinds and not (kinds == {tuple} and _are_flat(parts, atoms)):
                     pending += parts
+                elif len(parts) >= _MANY_PARTS:
+                    self.flat[id(value)] = parts
 
     def has_changed(self, identity: int) -> bool:
         """Return whether a saved object has other parts now."""
