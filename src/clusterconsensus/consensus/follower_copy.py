@@ -24,6 +24,9 @@ class FollowerCopy:
         """The latest difference, if it followed an exception of the master."""
         self.is_suspect = False
         """Whether the follower reports that it should not become master."""
+        self.lacks_data = False
+        self.retired = 0
+        """These two are those of the follower's ``Fit``."""
         self.matched_seq = 0
         """The latest sequence at which the follower's copy was confirmed to be equal."""
         self.matched_at = -math.inf

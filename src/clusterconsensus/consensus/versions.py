@@ -26,14 +26,30 @@ def supported_versions(
     A member that is silent may return with an older version. So may one whose copy is not
     confirmed, because its start can still fail.
     """
-    since = local.now - local.settings.election_timeout_seconds
     versions = {local.name: local.build.version}
     for name in local.log.configuration.everyone:
         if (progress := followers.get(name)) is not None:
-            is_present = not progress.probing and progress.contact_at > since
-            is_confirmed = is_present and progress.copy.condition is Condition.INTACT
+            is_confirmed = _is_confirmed(local, progress)
             versions[name] = max(1, progress.copy.build.version) if is_confirmed else 0
     return versions
+
+
+def _is_confirmed(local: ReplicaState, progress: Progress) -> bool:
+    since = local.now - local.settings.election_timeout_seconds
+    is_present = not progress.probing and progress.contact_at > since
+    return is_present and progress.copy.condition is Condition.INTACT
+
+
+def is_retired_by_all(local: ReplicaState, followers: Mapping[Incarnation, Progress]) -> bool:
+    """Return whether the master can rely on every member to retire the same data as itself."""
+    if not local.fit.retired:
+        return False
+    agreed = [
+        name
+        for name, progress in followers.items()
+        if _is_confirmed(local, progress) and progress.copy.retired == local.fit.retired
+    ]
+    return all(name == local.name or name in agreed for name in local.log.configuration.everyone)
 
 
 def holding_back(local: ReplicaState, followers: Mapping[Incarnation, Progress]) -> dict[str, int]:

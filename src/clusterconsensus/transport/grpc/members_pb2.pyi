@@ -427,7 +427,7 @@ class Accept(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., previous: _Optional[_Union[Position, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., commit: _Optional[int] = ..., round: _Optional[int] = ..., level: _Optional[int] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., level_held_by: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Accepted(_message.Message):
-    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds", "condition", "trust", "program", "wall_seconds", "build", "is_suspect", "release")
+    __slots__ = ("ballot", "match", "round", "applied", "checksum", "level", "leases", "recovering", "lease_seconds", "condition", "trust", "program", "wall_seconds", "build", "is_suspect", "release", "lacks_data", "retired")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     MATCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -444,6 +444,8 @@ class Accepted(_message.Message):
     BUILD_FIELD_NUMBER: _ClassVar[int]
     IS_SUSPECT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
+    LACKS_DATA_FIELD_NUMBER: _ClassVar[int]
+    RETIRED_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     match: int
     round: int
@@ -460,7 +462,9 @@ class Accepted(_message.Message):
     build: Build
     is_suspect: bool
     release: str
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ..., condition: _Optional[_Union[Condition, str]] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ..., wall_seconds: _Optional[float] = ..., build: _Optional[_Union[Build, _Mapping]] = ..., is_suspect: bool = ..., release: _Optional[str] = ...) -> None: ...
+    lacks_data: bool
+    retired: int
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., match: _Optional[int] = ..., round: _Optional[int] = ..., applied: _Optional[int] = ..., checksum: _Optional[int] = ..., level: _Optional[int] = ..., leases: bool = ..., recovering: bool = ..., lease_seconds: _Optional[float] = ..., condition: _Optional[_Union[Condition, str]] = ..., trust: _Optional[int] = ..., program: _Optional[int] = ..., wall_seconds: _Optional[float] = ..., build: _Optional[_Union[Build, _Mapping]] = ..., is_suspect: bool = ..., release: _Optional[str] = ..., lacks_data: bool = ..., retired: _Optional[int] = ...) -> None: ...
 
 class Reject(_message.Message):
     __slots__ = ("ballot", "refusal", "promised", "previous_seq", "hint", "round")
