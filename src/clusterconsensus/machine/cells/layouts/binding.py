@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import cached_property
 from typing import Any
 
 from clusterconsensus.codec.records import origin_of
@@ -59,6 +60,8 @@ class Binding:
         self.is_new = layout not in layouts
         """Whether no class with this layout has been master."""
         self.previous = layouts[catalog.latest] if layouts else layout
+        self.is_latest = layouts[catalog.latest :][:1] == [layout]
+        """Whether the class that has been master last has this layout."""
         number = len(layouts) if self.is_new else layouts.index(layout)
         self._rivals = catalog.layouts[catalog.latest if self.is_new else number + 1 :]
         """The layouts that may have written values which this class has never been checked for."""
@@ -177,8 +180,20 @@ class Binding:
     @property
     def gap(self) -> str:
         """A part that a later layout has added, and that this class lacks; or ""."""
+        return "" if self.is_new else self._lacked_part
+
+    @cached_property
+    def may_misfit(self) -> bool:
+        """Whether the class is new, and might not read all that the latest class can write."""
+        has_required = any(None in each.fills.values() for each in self.conversions.values())
+        return self.is_new and bool(
+            self.conflict or self.narrowed or has_required or self._lacked_part
+        )
+
+    @cached_property
+    def _lacked_part(self) -> str:
         own = self._own.layout
-        for logged in () if self.is_new else self._rivals:
+        for logged in self._rivals:
             if added := logged.layout.attributes.keys() - own.attributes.keys():
                 return min(added)
             for other, tag in zip(logged.layout.classes, logged.tags, strict=True):
