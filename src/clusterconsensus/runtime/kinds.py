@@ -10,8 +10,9 @@ A ``Machine`` has the second kind until its member starts, and while ``cells.swi
 """
 
 from collections.abc import Callable, Collection
+from io import BufferedReader
 from types import FunctionType
-from typing import Any, override
+from typing import Any, BinaryIO, cast, override
 
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.errors import InvalidChangeError, SettingsError
@@ -19,6 +20,7 @@ from clusterconsensus.machine import base
 from clusterconsensus.machine.base import Machine
 from clusterconsensus.machine.cells import switch
 from clusterconsensus.machine.cells.cell_state import CellState, has_cell_state
+from clusterconsensus.machine.cells.stored.snapshots import HEAD_BYTES, is_snapshot_of_cells
 from clusterconsensus.machine.methods.admission import admission_of
 from clusterconsensus.machine.methods.commits import as_method_call
 from clusterconsensus.machine.methods.guard import screen
@@ -26,6 +28,10 @@ from clusterconsensus.machine.methods.json_numbers import check_numbers
 from clusterconsensus.machine.methods.unset_fields import UNSET_KEY, without_unset
 from clusterconsensus.machine.protection.replay_hazards import check_replayable
 from clusterconsensus.state import Codec, DiskState, State, check_state, hooks_of
+
+
+class OtherKindError(Exception):
+    """A snapshot stems from another kind of state. So do those of all peers."""
 
 
 def kind_of(state: Any) -> StateKind:
@@ -68,6 +74,9 @@ class StateKind:
     def version_declaration(self, version: int) -> str:
         """Return the code with which the state declares a version."""
         return f"__state_version__ = {version}"
+
+    def check_snapshot(self, snapshot: BinaryIO) -> None:
+        """Raise ``OtherKindError`` for the snapshot of another kind. This consumes nothing."""
 
     # -- changes
 
@@ -142,6 +151,20 @@ class TypedKind(StateKind):
     @override
     def version_declaration(self, version: int) -> str:
         return f"class {self.name}(Machine, version={version})"
+
+    @override
+    def check_snapshot(self, snapshot: BinaryIO) -> None:
+        has_cells = is_snapshot_of_cells(cast(BufferedReader, snapshot).peek(HEAD_BYTES))
+        if has_cells and self.cells is None:
+            raise OtherKindError(
+                f"the data was saved without a snapshot method of the class: remove "
+                f"{self.name}.snapshot, or begin a new cluster"
+            )
+        if self.cells is not None and not has_cells:
+            raise OtherKindError(
+                f"the data was saved by a snapshot method that {self.name} lacks: restore that "
+                "method, or begin a new cluster"
+            )
 
     @override
     def method_names(self) -> Collection[str]:

@@ -33,6 +33,8 @@ class Record(msgspec.Struct, array_like=True, gc=False):
     """By method, the number of its calls, refusals and other exceptions."""
     is_bulk: bool = False
     """Whether applying the writes could block an event loop."""
+    erasure: bytes = b""
+    """Writes that follow the others, and belong to no change."""
 
 
 encode_record = msgspec.msgpack.Encoder().encode

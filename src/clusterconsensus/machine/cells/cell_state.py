@@ -1,11 +1,14 @@
 """A ``Machine`` as the state of a running member, whose log has writes instead of calls to run."""
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, NoReturn
 
 from clusterconsensus.errors import DivergedError, ReplayError, SettingsError
-from clusterconsensus.machine.base import Machine
+from clusterconsensus.machine.base import Machine, attributes_of
+from clusterconsensus.machine.cells.deploys.inspection import misreading_of, problem_of
 from clusterconsensus.machine.cells.engine import Engine
+from clusterconsensus.machine.cells.runner import Runner
 from clusterconsensus.machine.cells.scope import session_of
 from clusterconsensus.machine.cells.sessions.state import LiveState
 from clusterconsensus.state import Codec, Context, Readable
@@ -14,6 +17,12 @@ from clusterconsensus.state import Codec, Context, Readable
 def has_cell_state(machine: Machine) -> bool:
     """Return whether a running member has a machine."""
     return type(session_of(machine)) is LiveState
+
+
+def _has_own_data(machine: Machine) -> bool:
+    with suppress(Exception):  # the application's ``__eq__`` may raise anything
+        return vars(machine) != attributes_of(type(machine)).initial
+    return True
 
 
 class CellState:
@@ -32,18 +41,34 @@ class CellState:
         self.machine = machine
         self.__state_version__ = machine.__state_version__
         self.__oldest_state_version__ = machine.__oldest_state_version__
+        self.has_own_data = _has_own_data(machine)
+        """Whether the application has passed other values than the class's initial ones."""
+        self._checks_new_data = False
+        self._checked_digest: int | None = None
         self.engine = engine = Engine(machine, codec)
         # A new cluster begins with its founder's snapshot, which must have the machine's data.
         engine.runner.take_over(machine.__state_version__)
-        self.fork = engine.fork
         self.read = engine.read
         self.release = engine.release
+
+    def fork(self, encode_result: Callable[[Any], bytes]) -> Runner:
+        """Return a runner on a copy of the state.
+
+        Raises:
+            ReplayError: the class must not take over the data, which has changed since ``check``.
+        """
+        runner = self.engine.fork(encode_result)
+        replica = runner.replica
+        needs_check = replica.binding.may_misfit and replica.store.digest != self._checked_digest
+        if needs_check and (problem := problem_of(replica)):
+            raise ReplayError(problem)
+        return runner
 
     def writer(self, writes: Sequence[bytes], *, is_bulk: bool) -> Callable[[], None]:
         """Return a function that applies the writes of some calls, in one step for all readers.
 
         Any thread may call it. It does nothing if a snapshot has replaced the state by then. It
-        raises ``ReplayError`` if the writes do not fit this copy.
+        raises ``ReplayError`` if the writes do not fit this copy, or the class would misread them.
         """
         engine, replica = self.engine, self.engine.replica
 
@@ -56,6 +81,8 @@ class CellState:
                         engine.apply(each)
                 except DivergedError as error:
                     raise ReplayError(str(error)) from error
+                if self._checks_new_data and (problem := misreading_of(replica)):
+                    raise ReplayError(problem)
                 if is_bulk:  # another class may have taken over, which can discard them
                     replica.build_indexes()
 
@@ -67,6 +94,11 @@ class CellState:
             self.engine.check()
         except ReplayError as error:
             raise ReplayError(f"cannot start in {directory}: {error}. No data was lost") from None
+        self._checked_digest = self.engine.digest
+
+    def check_new_data(self) -> None:
+        """Refuse unsuitable snapshots and writes from now on. A replay may pass through some."""
+        self._checks_new_data = True
 
     # -- State
 
@@ -87,4 +119,4 @@ class CellState:
 
     def install(self, snapshot: Readable) -> None:
         """See ``State``."""
-        self.engine.install(snapshot)
+        self.engine.install(snapshot, is_checked=self._checks_new_data)

@@ -165,11 +165,12 @@ class Engine:
         with self.lock:
             return checked_digest(self.replica.store)
 
-    def install(self, snapshot: Readable) -> None:
+    def install(self, snapshot: Readable, *, is_checked: bool = False) -> None:
         """Replace the state by a snapshot, which any version of the class may have written.
 
         Raises:
             SnapshotError: the snapshot is corrupt. The state has not changed.
+            ReplayError: the class fails the ``check``, if that is wanted. Nothing has changed.
         """
         frames = frames_in(snapshot)
         loader = Loader(next(frames))
@@ -177,6 +178,8 @@ class Engine:
         replica = self._new_replica(loader.store)
         loader.add(chain(first_rows, frames), replica.binding.keys)
         loader.finish()
+        if is_checked and (problem := problem_of(replica)):
+            raise ReplayError(problem)
         replica.build_indexes()
         with self.lock:
             self._use(replica)

@@ -7,6 +7,8 @@ from functools import partial
 from clusterconsensus.consensus.effects import Execute
 from clusterconsensus.consensus.events import Executed
 from clusterconsensus.consensus.types import ZERO, Ballot
+from clusterconsensus.errors import ReplayError
+from clusterconsensus.runtime.execution.eraser import Eraser
 from clusterconsensus.runtime.execution.fork import Fork, Run
 from clusterconsensus.runtime.execution.slow_calls import SlowCalls
 from clusterconsensus.runtime.host import Host
@@ -22,17 +24,25 @@ class Executor:
     Arguments:
         tracebacks: Receives the traceback of each failed call, when that has committed.
         deliver: Passes a record to the core.
+        on_unfit: Quarantines the copy, because the class must not take the data over.
     """
 
     def __init__(
-        self, host: Host, tracebacks: Tracebacks, deliver: Callable[[Executed], None]
+        self,
+        host: Host,
+        tracebacks: Tracebacks,
+        eraser: Eraser,
+        deliver: Callable[[Executed], None],
+        on_unfit: Callable[[ReplayError], None],
     ) -> None:
         self._host = host
         self._applier = host.parts.applier
         self._local = host.parts.replica.local
         self._thread = host.parts.call_thread
         self._tracebacks = tracebacks
+        self._eraser = eraser
         self._deliver = deliver
+        self._on_unfit = on_unfit
         self.slow_calls = SlowCalls(host)
         self._due: Execute | None = None
         self._fork: Fork | None = None
@@ -84,7 +94,8 @@ class Executor:
             self._fork, self._ballot = Fork(self._applier, self._tracebacks), request.ballot
         fork = self._fork
         self.slow_calls.on_begin(lambda: fork.method)
-        self._thread.run(partial(fork.run, request), partial(self._on_done, fork))
+        run = partial(fork.run, request, may_erase=self._eraser.is_agreed)
+        self._thread.run(run, partial(self._on_done, fork))
         if self.slow_calls.is_running:
             self.slow_calls.watch()
 
@@ -92,10 +103,15 @@ class Executor:
         self.slow_calls.on_end()
         if fork is not self._fork:
             return  # its ballot has ended, and the next master runs the requests again
+        if isinstance(error, ReplayError):
+            self._on_unfit(error)
+            return
         if error is not None:
             self._host.fail(error)
             return
         assert run is not None
+        if run.erasure_failure:
+            self._eraser.on_failed(run.erasure_failure)
         ballot = run.request.ballot
         if run.notes:
             self._applier.notes[ballot, run.record.sequence] = run.notes

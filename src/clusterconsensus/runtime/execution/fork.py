@@ -38,6 +38,8 @@ class Run:
     notes: Notes = field(default_factory=dict)
     failures: list[tuple[str, bool]] = field(default_factory=list)
     """For each call that was neither invalid nor refused, its method and whether it has failed."""
+    has_empty_request: bool = False
+    erasure_failure: str = ""
 
 
 class Fork:
@@ -58,10 +60,13 @@ class Fork:
         """The method that is running or has run last, or ""."""
         return self._runner.method if self._runner else ""
 
-    def run(self, request: Execute) -> Run:
+    def run(self, request: Execute, *, may_erase: bool = False) -> Run:
         """Run the first requests, at least one.
 
+        With ``may_erase``, a request without changes erases a batch of retired data.
+
         Raises:
+            ReplayError: the class must not take the data over. No request has run.
             StateFailedError: the member must stop. The fork is unusable after any exception.
         """
         applier = self._applier
@@ -81,10 +86,24 @@ class Fork:
         for _ in self._run_requests(run):
             if run.size_bytes > RUN_BYTES or applier.clock() > ends_at:
                 break
+        if may_erase and run.has_empty_request:
+            self._erase(run)
         self._tokens = self._tokens.after_changes(record.token + len(record.writes), request.level)
         record.is_bulk |= sum(map(len, record.writes)) > BULK_BYTES
         run.encoded = encode_record(record)
         return run
+
+    def _erase(self, run: Run) -> None:
+        assert self._runner is not None
+        retired = self._runner.replica.description.layout.retired
+        run_isolated = clean_context(self._applier.log_fields).run
+        try:
+            writes = run_isolated(self._runner.erase_retired, self._version, retired)
+        except (TypeError, ValueError) as error:  # a value cannot be read, or stored again
+            run.erasure_failure = str(error)
+        else:
+            run.record.erasure = writes or b""
+            run.record.is_bulk |= bool(writes)
 
     def _run_requests(self, run: Run) -> Iterator[None]:
         """Give each request its outcome in the record, and yield after each that has run."""
@@ -115,6 +134,7 @@ class Fork:
     def _run_request(self, run: Run, group_index: int, request: Request) -> bytes:
         if isinstance(request, bytes):
             return self._run_change(run, group_index, request, 0)
+        run.has_empty_request |= not request
         changes = enumerate(request)
         return outcomes.batch([self._run_change(run, group_index, data, n) for n, data in changes])
 

@@ -48,6 +48,12 @@ def problem_of(replica: Replica) -> str:
     return _renamed_attribute(replica)
 
 
+def misreading_of(replica: Replica) -> str:
+    """Return a problem for which queries would give wrong results, or "". It decodes no rows."""
+    binding = replica.binding
+    return (binding.conflict or _renamed_attribute(replica)) if binding.may_misfit else ""
+
+
 class _Inspection:
     """Decodes the values of an attribute, and compares those with a changed annotation."""
 

@@ -17,6 +17,7 @@ from clusterconsensus.state import Readable
 from clusterconsensus.util.checksum import crc32
 
 FORMAT = "cells 1"
+HEAD_BYTES = 32
 _LENGTH_BYTES = 8
 _CHECKSUM_BYTES = 4
 _CELLS_PER_FRAME = 1024
@@ -73,6 +74,12 @@ def _frame(tree: Tree) -> bytes:
 
 def _checksum(data: bytes) -> bytes:
     return crc32(data).to_bytes(_CHECKSUM_BYTES)
+
+
+def is_snapshot_of_cells(head: bytes) -> bool:
+    """Return whether the first ``HEAD_BYTES`` of a snapshot are those of a store."""
+    length = head[_CHECKSUM_BYTES : _CHECKSUM_BYTES + _LENGTH_BYTES]
+    return head.startswith(_checksum(length)) and b"cells " in head[:HEAD_BYTES]
 
 
 def frames_in(snapshot: Readable) -> Iterator[Tree]:
