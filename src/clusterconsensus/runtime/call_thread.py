@@ -44,6 +44,7 @@ class CallThread:
         """Run a job, and pass its result or its error to ``done``: now, or else in a callback."""
         assert not self.is_busy
         ended: list[tuple[T | None, Exception | None]] = []
+        is_slow = False
         has_ended = threading.Lock()
         has_ended.acquire()
 

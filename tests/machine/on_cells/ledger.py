@@ -54,6 +54,9 @@ class Ledger(Machine):
             self.add()
         return self.count
 
+    def remove(self, key: int) -> None:
+        del self.rows[key]
+
     def token(self) -> int:
         return self.context.token
 

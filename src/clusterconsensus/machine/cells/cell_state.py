@@ -6,6 +6,7 @@ from typing import Any, NoReturn
 
 from clusterconsensus.errors import DivergedError, ReplayError, SettingsError
 from clusterconsensus.machine.base import Machine, attributes_of
+from clusterconsensus.machine.cells import forks
 from clusterconsensus.machine.cells.deploys.inspection import misreading_of, problem_of
 from clusterconsensus.machine.cells.engine import Engine
 from clusterconsensus.machine.cells.runner import Runner
@@ -49,7 +50,12 @@ class CellState:
         # A new cluster begins with its founder's snapshot, which must have the machine's data.
         engine.runner.take_over(machine.__state_version__)
         self.read = engine.read
-        self.release = engine.release
+        forks.running.add(engine)
+
+    def release(self) -> None:
+        """Return the machine to the application, with the present data."""
+        forks.running.discard(self.engine)
+        self.engine.release()
 
     def fork(self, encode_result: Callable[[Any], bytes]) -> Runner:
         """Return a runner on a copy of the state.

@@ -1,7 +1,6 @@
 """One member's state of a ``Machine``: it applies writes, and runs queries."""
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager
 from itertools import chain
 from threading import RLock
 from typing import Any
@@ -48,7 +47,7 @@ class Engine:
             declaration.hints, cls.__state_version__, base.retired_by(cls)
         )
         self.state = machine
-        self.lock: AbstractContextManager[Any] = RLock()
+        self.lock = RLock()
         """Held while the cells change or a query runs, since any thread may read ``state``."""
         self._initial = dict(vars(machine))
         replica = self._new_replica(Store())

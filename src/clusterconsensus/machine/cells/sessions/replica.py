@@ -135,5 +135,5 @@ class Replica:
         self.indexes.source = self.source
         if not self.binding.reads_like(earlier):
             self.indexes.built.clear()
-            for name in [name for name, section in self.store.items() if section.spellings]:
+            for name in [name for name in list(self.store) if self.store[name].spellings]:
                 self.store.decode_keys_again(name, self.binding.keys)

@@ -6,13 +6,16 @@ Each use of an attribute or a row decodes a new copy, so a change through it has
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial, update_wrapper
+from threading import get_ident
 from typing import Any
 
+from clusterconsensus.machine.cells.scope import IndexedTable
 from clusterconsensus.machine.cells.sessions.reads import Read
 from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.sessions.views import StoredRows
 from clusterconsensus.machine.cells.stored.store import ATTRIBUTES
 from clusterconsensus.machine.cells.values.reader import Reader
+from clusterconsensus.machine.indexes.definition import Definition
 
 
 class _LiveRows:
@@ -25,7 +28,8 @@ class _LiveRows:
 
     @property
     def keys(self) -> Mapping[Any, Any]:
-        return self._state.replica.store[self._name].cells
+        with self._state.lock:
+            return self._state.replica.store[self._name].cells
 
     def begin_scan(self) -> None:
         self._state.replica.check_keys(self._name)
@@ -43,19 +47,31 @@ class LiveState(Read):
         self, replica: Replica, lock: AbstractContextManager[Any], read: Callable[[Any], Any]
     ) -> None:
         super().__init__(replica)
-        self._lock = lock
+        self.lock = lock
         self._read = read
+        self._thread_id = get_ident()
+        """The thread in which writes begin."""
         replica.declaration.connect(replica.machine, self)
 
     def open(self, name: str) -> Any:
         """Return a copy of an attribute, or a view of a table."""
-        with self._lock:
+        with self.lock:
             return self._value(name)
 
     def decode(self, section: str, key: Any) -> Any:
         """Return a new value for a cell."""
-        with self._lock:
+        with self.lock:
             return Reader(self.replica.new_source()).read(self.replica.store[section][key])
+
+    def index(self, definition: Definition) -> IndexedTable:
+        """Return an index. Rows may be deleted while the caller keeps the result of a lookup."""
+        if get_ident() != self._thread_id:
+            raise RuntimeError(
+                f"the index {definition.name} was used in another thread than the one that changes "
+                "it: look the rows up in a query, and run that with participant.read"
+            )
+        table, entries, _ = super().index(definition)
+        return table, entries, None
 
     def _stored_value(self, name: str) -> Any:
         return self.decode(ATTRIBUTES, name)

@@ -41,18 +41,17 @@ class Store(dict[str, Section]):
         """The number of the next shared object. No number is used twice."""
 
     def __missing__(self, name: str) -> Section:
-        section = self[name] = Section(name)
-        return section
+        return self.setdefault(name, Section(name))  # a reader in another thread may add it too
 
     @property
     def digest(self) -> int:
         """A checksum of all cells, their keys and their order."""
-        return sum(section.digest for section in self.values()) % 2**64
+        return sum(section.digest for section in list(self.values())) % 2**64
 
     def copy(self) -> Store:
         """Return a store that shares the immutable cells, and nothing else."""
         made = Store()
-        made.update((name, section.copy()) for name, section in self.items())
+        made.update((name, section.copy()) for name, section in list(self.items()))
         made.links = self.links.copy()
         made.next_number = self.next_number
         return made
