@@ -12,6 +12,7 @@ from clusterconsensus.machine.cells.engine import Engine
 from clusterconsensus.machine.cells.runner import Runner
 from clusterconsensus.machine.cells.scope import session_of
 from clusterconsensus.machine.cells.sessions.state import LiveState
+from clusterconsensus.machine.methods.timer_steps import Steps
 from clusterconsensus.state import Codec, Context, Readable
 
 
@@ -50,6 +51,10 @@ class CellState:
         # A new cluster begins with its founder's snapshot, which must have the machine's data.
         engine.runner.take_over(machine.__state_version__)
         self.read = engine.read
+        self.result_listeners: dict[str, Callable[[object, bool], None]] = {}
+        """By outbox, a function that gets each settled key, and whether its call added it again."""
+        self.latest_steps: Steps = {}
+        """Like those listeners, it gets only this member's own runs, when they have committed."""
         forks.running.add(engine)
 
     def release(self) -> None:
@@ -69,6 +74,11 @@ class CellState:
         if needs_check and (problem := problem_of(replica)):
             raise ReplayError(problem)
         return runner
+
+    def note_settled(self, attribute: str, key: object, is_added_again: bool) -> None:
+        """Pass an item whose result has committed to the listener of its outbox."""
+        if listener := self.result_listeners.get(attribute):
+            listener(key, is_added_again)
 
     def writer(self, writes: Sequence[bytes], *, is_bulk: bool) -> Callable[[], None]:
         """Return a function that applies the writes of some calls, in one step for all readers.

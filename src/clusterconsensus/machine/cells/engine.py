@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Iterator
 from itertools import chain
 from threading import RLock
-from typing import Any
+from typing import Any, cast
 
 from clusterconsensus.codec import MsgpackCodec, result_encoder
 from clusterconsensus.errors import ReplayError, SettingsError
@@ -118,6 +118,11 @@ class Engine:
         """
         with self.lock:
             return self._queries.run(function, copy_of_result)
+
+    def borrow[ResultT](self, function: Callable[[Any], ResultT]) -> ResultT:
+        """Like ``read``, but the result may have objects of the cache. Do not change those."""
+        with self.lock:
+            return self._queries.run(function, lambda result, _: cast(ResultT, result))
 
     def read_encoded(self, function: Callable[[Any], Any]) -> bytes:
         """Like ``read``, but encode the result for a client."""

@@ -20,6 +20,7 @@ from clusterconsensus.machine.cells.stored.trees import pack
 from clusterconsensus.machine.cells.values.forms import UnreadableError
 from clusterconsensus.machine.methods.method import Arguments, Method
 from clusterconsensus.machine.methods.signatures import logged_with
+from clusterconsensus.machine.methods.timer_steps import Steps
 from clusterconsensus.state import NEWEST, NO_DRAWS, Context, rewind, with_version
 
 OTHER_VERSION = "the master runs another version of the class, so finish or roll back the deploy"
@@ -38,6 +39,10 @@ class Execution:
     """The attribute and the key of each item that an outbox's method has removed."""
     takes_over: bool = False
     """Whether the writes begin with those that prepare the store for this class."""
+    added_again: Collection[tuple[str, Any]] = ()
+    """Those of the settled keys that have an item again after this call."""
+    steps: Steps | None = None
+    """The effects of the timers that it has left due."""
 
 
 class Runner:
@@ -107,6 +112,7 @@ class Runner:
                 self._declaration.check_class_variables()
                 is_undone = transaction.is_atomic and isinstance(outcome, Exception)
                 batch = b"" if is_undone else transaction.batch()
+                added_again = transaction.added_again() if transaction.settled else ()
             except CorruptError:
                 raise
             except Exception as error:
@@ -116,7 +122,8 @@ class Runner:
         except (Refusal, TypeError) as error:  # only an index raises, before any cell changes
             outcome, is_undone = error, True
         if not is_undone:
-            return Execution(outcome, batch, transaction.settled)
+            settled, steps = transaction.settled, transaction.steps
+            return Execution(outcome, batch, settled, added_again=added_again, steps=steps)
         if isinstance(outcome, Refusal) and transaction.own_item:
             return Execution(outcome, self._discard(transaction), [transaction.own_item])
         return Execution(outcome, b"")

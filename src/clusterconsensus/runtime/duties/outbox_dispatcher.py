@@ -7,27 +7,23 @@ is only responsible for liveness, because the logged call checks that its item i
 import asyncio
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextvars import Context
 from copy import deepcopy
 from dataclasses import dataclass
-from itertools import islice
 from typing import Any, Protocol
 
 from clusterconsensus.calls import outcomes, refusals
+from clusterconsensus.consensus.types import ZERO, Ballot
 from clusterconsensus.errors import ApplyError, ConsensusError, InvalidChangeError, OverloadedError
 from clusterconsensus.machine import Machine, call
 from clusterconsensus.machine.base import attributes_of
-from clusterconsensus.machine.methods.outboxes import (
-    Outbox,
-    checksum_of_item,
-    is_pending,
-    logged_form,
-    result_listeners,
-)
+from clusterconsensus.machine.cells.values.forms import UnreadableError
+from clusterconsensus.machine.methods.outboxes import Outbox, is_same_item
 from clusterconsensus.runtime.change_encoder import ChangeEncoder
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.duties.outbox_handler import MAX_ITEMS, OutboxHandler, perform
+from clusterconsensus.runtime.duties.outbox_items import OutboxItems
 from clusterconsensus.runtime.duties.outbox_scans import REST_FACTOR, TICK_SECONDS, ScanSchedule
 from clusterconsensus.runtime.duties.time_slices import TimeSlices
 from clusterconsensus.runtime.status import OutboxStatistics
@@ -74,7 +70,8 @@ class _Performed:
     item: object
     result: object
     original: object
-    """The item's object in the state, which shows whether a changed item was replaced."""
+    """The item's object in the state, which shows whether a changed item was replaced. On cells,
+    it changes only with the records that it shares."""
 
 
 @dataclass(eq=False)
@@ -103,6 +100,8 @@ class _Progress:
     """Whether the body of the outbox's method has run since the last result was submitted."""
     has_any_result: bool = False
     """Whether that body has run since the action began, perhaps for a former master's result."""
+    ballot: Ballot = ZERO
+    """That in which the action began."""
     is_added_again: bool = False
     """Whether the outbox's method has answered the last result by adding the key again."""
     is_undone: bool = False
@@ -171,6 +170,7 @@ class Dispatcher:
         self._machine = machine
         self._outbox = outbox
         self._handler = handler
+        self._items = OutboxItems(driver, machine, outbox)
         self._caches = CacheBackends()
         self._taken: dict[object, _Progress] = {}
         """By key, up to ``MAX_ITEMS`` of the items."""
@@ -193,7 +193,7 @@ class Dispatcher:
         self._failures = 0
         self._consecutive_failures = 0
         self._warned_at: dict[str, float] = {}
-        result_listeners[id(machine), outbox.attribute] = self._on_result
+        self._items.listen(self._on_result)
         driver.reads.progress_listeners.append(self._on_progress)
         self._task_name = f"outbox {outbox.attribute}"
         self._task = asyncio.create_task(self._run(), name=self._task_name, context=Context())
@@ -216,7 +216,7 @@ class Dispatcher:
         for task in self._running.values():
             task.cancel()  # a result that has been submitted stays in flight
         await self._wait_for_attempts(CLEANUP_SECONDS)
-        result_listeners.pop((id(self._machine), self._outbox.attribute), None)
+        self._items.close()
 
     async def _wait_for_attempts(self, seconds: float) -> None:
         if self._running:
@@ -226,7 +226,7 @@ class Dispatcher:
         """Return this outbox's entry in ``Status.outboxes``."""
         oldest, seconds = self._oldest()
         return OutboxStatistics(
-            pending=len(self._items()),
+            pending=self._items.count(),
             has_handler=self._handler is not None,
             method=self._outbox.method,
             is_atomic=self._is_atomic(),
@@ -252,38 +252,45 @@ class Dispatcher:
         oldest = min(began, key=began.__getitem__)
         return oldest, self._driver.clock() - began[oldest]
 
-    def _items(self) -> Mapping[object, object]:
-        # The attribute is missing for a moment while a thread installs a snapshot.
-        items = vars(self._machine).get(self._outbox.attribute)
-        return items if isinstance(items, dict) else {}
-
     # -- scheduling
 
     def _on_progress(self) -> None:
         """Request a scan if a call has added an item. A tick finds any other change."""
-        if len(self._items()) > self._known_items:
+        if self._has_more_items_than(self._known_items):
             self._scans.request()
+
+    def _has_more_items_than(self, count: int) -> bool:
+        """Return whether a master may have them. A follower spares itself the decoding."""
+        leads = self._driver.replica.local.leads  # so the first entry of its ballot counts too
+        return leads and (self._items.is_busy or self._items.count() > count)
 
     async def _run(self) -> None:
         applier = self._driver.parts.applier
         while True:
+            await self._items.wait()
             self._has_work.clear()
-            if self._scans.is_due:
+            if self._scans.is_due and not self._items.is_busy:
                 began = self._driver.clock()
-                self._scan()
-                has_work = bool(applier.installing or self._taken or self._items())
+                self._try_scan()
+                has_work = bool(applier.installing or self._taken or self._has_more_items_than(0))
                 self._scans.on_scanned(began, is_master=self._member.is_master, has_work=has_work)
             self._begin_attempts()
             await self._has_work.wait()
+
+    def _try_scan(self) -> None:
+        try:
+            self._scan()
+        except UnreadableError as error:
+            self._log_warning("cannot read its items until the deploy is finished: %s", error)
 
     def _scan(self) -> None:
         """Forget the items that are gone, take new ones, and queue those that are due."""
         if self._driver.parts.applier.installing:
             return
-        items = self._items()
         is_master = self._member.is_master
+        present = self._items.present(self._taken) if self._taken else set()
         for key, progress in list(self._taken.items()):
-            is_needed = key in items and (is_master or progress.unrecorded is not None)
+            is_needed = key in present and (is_master or progress.unrecorded is not None)
             if not is_needed and progress not in self._running:
                 del self._taken[key]
                 if progress.unrecorded is not None:
@@ -292,10 +299,9 @@ class Dispatcher:
         if not is_master:
             self._known_items = 0
             return
-        new_keys = (key for key in items if key not in self._taken)
-        for key in islice(new_keys, MAX_ITEMS - len(self._taken)):
-            self._taken[key] = _Progress(key)
-        self._known_items = sum(key in items for key in self._taken)
+        new_keys = self._items.other_keys(self._taken, MAX_ITEMS - len(self._taken))
+        self._taken.update((key, _Progress(key)) for key in new_keys)
+        self._known_items = len(present) + len(new_keys)
         now = self._driver.clock()
         self._resting = {key: ends_at for key, ends_at in self._resting.items() if ends_at > now}
         self._end_pause_of_changed_item(now)
@@ -332,7 +338,7 @@ class Dispatcher:
     def _checksum(self, key: object) -> int | None:
         if self._driver.parts.applier.installing:
             return None
-        return checksum_of_item(self._machine, self._outbox.attribute, key)
+        return self._items.checksum(key)
 
     def _obstacle(self) -> str:
         """Return why this master cannot perform any item, or "" if it can."""
@@ -393,22 +399,23 @@ class Dispatcher:
     async def _attempt(self, handler: OutboxHandler, progress: _Progress) -> bool:
         """Perform an item and record its result. Return whether another attempt must pause."""
         key = progress.key
-        await self._slices.wait()
+        await self._wait_for_step()
         progress.checksum = self._checksum(key)
         # The read is linearizable, so a master without a majority begins nothing.
         await self._member.read(lambda _: None)
-        await self._slices.wait()
-        if self._is_closing or not self._member.is_master or key not in self._items():
+        await self._wait_for_step()
+        if self._is_closing or not self._member.is_master or key not in self._items:
             return False
         if progress.unrecorded is None or not self._is_pending(key, progress.unrecorded.item):
             progress.unrecorded = None
             progress.has_any_result = False
+            progress.ballot = self._driver.replica.local.promised
             logged_item = self._logged_form(key)
             progress.begin("its attempt has not ended", self._driver.clock())
-            original = self._items()[key]
+            original = self._items[key]
             result = await _perform(handler, key, deepcopy(original), self._caches)
             progress.unrecorded = _Performed(logged_item, result, original)
-            await self._slices.wait()
+            await self._wait_for_step()
         performed = progress.unrecorded
         progress.has_method_run = False
         progress.is_added_again = False
@@ -427,27 +434,34 @@ class Dispatcher:
             progress.forget_problem()
         return progress.is_added_again
 
-    def _on_result(self, key: object) -> None:
+    async def _wait_for_step(self) -> None:
+        """Wait until the attempt may read the state, which lasts until its next suspension."""
+        await self._slices.wait()
+        while self._items.is_busy and self._driver.error is None:
+            await self._items.wait()
+            await self._slices.wait()
+
+    def _on_result(self, key: object, is_added_again: bool) -> None:
         if progress := self._taken.get(key):
             progress.has_method_run = True
             progress.has_any_result = True
-            progress.is_added_again |= key in self._items()
+            progress.is_added_again |= is_added_again
 
     def _has_changed_in_place(self, key: object, performed: _Performed) -> bool:
-        items = self._items()
-        is_same_object = key in items and items[key] is performed.original
-        return is_same_object and not self._is_pending(key, performed.item)
+        if key not in self._items or self._is_pending(key, performed.item):
+            return False
+        kind = type(self._machine)
+        return not is_same_item(kind, self._outbox.attribute, performed.original, performed.item)
 
     def _is_pending(self, key: object, item: object) -> bool:
         """Return False if this member's copy of the state shows that an item has changed."""
         if self._driver.parts.applier.installing:
             return True
-        return is_pending(self._machine, self._outbox.attribute, key, item)
+        return self._items.is_pending(key, item)
 
     def _logged_form(self, key: object) -> object:
-        max_bytes = self._driver.settings.max_change_bytes
         try:
-            return logged_form(self._machine, self._outbox, key, max_bytes)
+            return self._items.logged_form(key)
         except TypeError as error:
             raise _AttemptError(
                 "it has the wrong type or is too large, so no call could record it",
@@ -480,6 +494,7 @@ class Dispatcher:
     async def _record(self, progress: _Progress, item: object, data: bytes) -> None:
         """Submit a result, and count or report the outcome of its call."""
         outcome = await self._submit(progress, data)
+        await self._items.wait()  # a later call may be running
         try:
             outcomes.unpack(outcome, lambda _: None)
         except ApplyError as error:
@@ -518,9 +533,9 @@ class Dispatcher:
 
     def _warn_if_dropped(self, progress: _Progress) -> None:
         """Warn if a performed item is gone, although no result was recorded for it."""
-        # A former master may have skipped its successor's result by installing a snapshot.
-        is_certain = self._member.is_master and not progress.has_any_result
-        if is_certain and progress.key not in self._items():
+        # A former master may have missed its successor's result.
+        has_led = self._member.is_master and self._driver.replica.local.promised == progress.ballot
+        if has_led and not progress.has_any_result and progress.key not in self._items:
             self._warn("has performed %s, and dropped its result: %s", progress, REMOVED)
 
     def _on_failure(
@@ -548,14 +563,18 @@ class Dispatcher:
         self, report: str, progress: _Progress, problem: str, cause: BaseException | None = None
     ) -> None:
         """Log a report, which has places for a key and a problem, unless it was logged recently."""
+        self._log_warning(report, progress.name, problem, cause=cause)
+
+    def _log_warning(
+        self, report: str, *values: object, cause: BaseException | None = None
+    ) -> None:
         now = self._driver.clock()
         if now >= self._warned_at.get(report, -math.inf) + WARNING_SECONDS:
             self._warned_at[report] = now
             self._driver.parts.logger.warning(
                 f"the outbox %s {report}",
                 self._outbox.attribute,
-                progress.name,
-                problem,
+                *values,
                 exc_info=cause,
             )
 

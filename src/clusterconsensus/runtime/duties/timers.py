@@ -13,6 +13,7 @@ from typing import Any, Literal, Protocol
 
 from clusterconsensus.errors import ApplyError, ConsensusError, InvalidChangeError
 from clusterconsensus.machine.methods.backlogs import TRUSTED_CALLS, Course, Progress
+from clusterconsensus.machine.methods.timer_steps import Step
 from clusterconsensus.machine.methods.timers import Timer, timers_of
 from clusterconsensus.runtime.driver import Driver
 from clusterconsensus.runtime.status import TimerStatistics
@@ -25,6 +26,8 @@ BACKLOG_PAUSE_SECONDS = 0.02
 """The shortest pause after a call that has done a part of the work."""
 BACKLOG_REST_FACTOR = 3
 """That pause grows with the call's duration, so that other callers keep 75 % of the time."""
+CALL_SECONDS = 3600.0
+"""The timeout of a call. It outlasts slow calls and outages, so that only one is in flight."""
 FIRST_BACKOFF_SECONDS = 0.2
 MAX_PAUSE_SECONDS = 10.0
 """The pause between the calls of a timer doubles up to this while it raises."""
@@ -42,7 +45,7 @@ NO_PROGRESS = (
 class _Member(Protocol):
     @property
     def is_master(self) -> bool: ...
-    def submit(self, change: Any) -> Awaitable[object]: ...
+    def submit(self, change: Any, *, timeout: float) -> Awaitable[object]: ...
     def read(
         self, query: Callable[[Any], bool], *, consistency: Literal["local"]
     ) -> Awaitable[bool]: ...
@@ -153,14 +156,23 @@ class _Caller:
         if self._driver.clock() < self._retry_at:
             return None
         self._calls += 1
-        await self._member.submit([self.name, [], {}])
-        progress = self._course.follow(self._timer.latest_step())
+        progress = self._course.follow(await self._call())
         self._stalled_calls = self._stalled_calls + 1 if progress is Progress.NONE else 0
         if self._stalled_calls > TRUSTED_CALLS:
             self._on_failure(NO_PROGRESS)
             return progress
         self._forget_failures()
         return Progress.PARTIAL if progress is Progress.NONE else progress
+
+    async def _call(self) -> Step | None:
+        """Make one call. Return its effect, or None unless it has left the timer due."""
+        cells = self._driver.parts.applier.cells
+        if cells is not None:
+            cells.latest_steps.pop(self._timer.key, None)
+        await self._member.submit([self.name, [], {}], timeout=CALL_SECONDS)
+        if cells is None:
+            return self._timer.latest_step()
+        return cells.latest_steps.get(self._timer.key)
 
     async def _is_due(self, version: int) -> bool:
         environment = self._driver.parts.environment

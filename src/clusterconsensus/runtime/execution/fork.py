@@ -13,7 +13,7 @@ from clusterconsensus.codec import result_encoder
 from clusterconsensus.consensus.effects import Execute
 from clusterconsensus.consensus.sessions import Request, Session, SignedGroup, decode_requests
 from clusterconsensus.errors import InvalidChangeError, Refusal, StateFailedError
-from clusterconsensus.machine.cells.runner import Runner
+from clusterconsensus.machine.cells.runner import Execution, Runner
 from clusterconsensus.runtime.applier import Applier, with_size_limit
 from clusterconsensus.runtime.records import Notes, Record, context_in, encode_record, is_new
 from clusterconsensus.runtime.tracebacks import Tracebacks, traceback_of
@@ -154,6 +154,8 @@ class Fork:
         record.writes.append(execution.writes)
         record.is_bulk |= execution.takes_over
         run.size_bytes += len(execution.writes)
+        if execution.settled or execution.steps:
+            self._note_duties(run, group_index, execution)
         self._count(run, None if isinstance(result, bytes) else result)
         if isinstance(result, bytes):
             return outcomes.RESULT + result
@@ -171,6 +173,16 @@ class Fork:
             counts[2] += error is not None and not is_refusal
             if not (is_refusal or isinstance(error, InvalidChangeError)):
                 run.failures.append((method, error is not None))
+
+    def _note_duties(self, run: Run, group_index: int, execution: Execution) -> None:
+        """Let the outboxes and the timers learn what a call has done, once it has committed."""
+        cells = self._applier.cells
+        assert cells is not None
+        for attribute, key in execution.settled:
+            is_added_again = (attribute, key) in execution.added_again
+            self._note(run, group_index, cells.note_settled, attribute, key, is_added_again)
+        if execution.steps:
+            self._note(run, group_index, cells.latest_steps.update, execution.steps)
 
     def _note[*Ts](
         self, run: Run, group_index: int, function: Callable[[*Ts], object], *arguments: *Ts

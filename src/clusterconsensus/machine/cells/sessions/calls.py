@@ -21,6 +21,7 @@ from clusterconsensus.machine.cells.values.forms import storing
 from clusterconsensus.machine.indexes.definition import Definition
 from clusterconsensus.machine.indexes.entries import Entries
 from clusterconsensus.machine.methods.method import QUERY_MARK
+from clusterconsensus.machine.methods.timer_steps import Steps
 from clusterconsensus.machine.table_views import VIEWED
 
 EVERY_CALL = range(2**62)
@@ -64,6 +65,8 @@ class Call(ABC):
     """An error that fails the call even if a method catches it."""
     own_item: tuple[str, Any] | None = None
     """The attribute and key of the call's item, if it is an outbox's. A ``Refusal`` discards it."""
+    load_listeners: tuple[Callable[[str, Any], None], ...] = ()
+    """They get the name and the value of each further attribute, before a method does."""
 
     def __init__(
         self, declaration: Declaration, machine: Any, version: int, level: int, attempts: Attempts
@@ -85,6 +88,8 @@ class Call(ABC):
         self.overlays: dict[tuple[Draft, str], Overlay] = {}
         self.settled: list[tuple[str, Any]] = []
         """The attribute and the key of each item whose result an outbox's method has recorded."""
+        self.steps: Steps = {}
+        """The effects of the timers that the call has run, and has left due."""
 
     @abstractmethod
     def _load(self, name: str) -> Any:
@@ -115,6 +120,8 @@ class Call(ABC):
             raise kept_too_long(name)
         if name not in self.opened:
             self.opened.setdefault(name, self._load(name))  # another thread may have been quicker
+            for listener in self.load_listeners:
+                listener(name, self.opened[name])
         value = self.scope[name] = self.opened[name]
         if self.savepoints and type(value) not in WORKING_TABLES:
             self.protect(value)
@@ -232,6 +239,10 @@ class Call(ABC):
         if method == self.name and self.own_item is None:
             self.own_item = attribute, key
         self.settled.append((attribute, key))
+
+    def added_again(self) -> set[tuple[str, Any]]:
+        """Return those of the ``settled`` keys that their outboxes have again."""
+        return {(name, key) for name, key in self.settled if key in (self.scope.get(name) or ())}
 
     # -- lookups
 
