@@ -14,6 +14,7 @@ from clusterconsensus.consensus.effects import Execute
 from clusterconsensus.consensus.sessions import Request, Session, SignedGroup, decode_requests
 from clusterconsensus.errors import InvalidChangeError, Refusal, StateFailedError
 from clusterconsensus.machine.cells.runner import Execution, Runner
+from clusterconsensus.machine.cells.values.forms import UnreadableError
 from clusterconsensus.runtime.applier import Applier, with_size_limit
 from clusterconsensus.runtime.records import Notes, Record, context_in, encode_record, is_new
 from clusterconsensus.runtime.tracebacks import Tracebacks, traceback_of
@@ -171,7 +172,7 @@ class Fork:
             counts[0] += 1
             counts[1] += is_refusal
             counts[2] += error is not None and not is_refusal
-            if not (is_refusal or isinstance(error, InvalidChangeError)):
+            if not (is_refusal or isinstance(error, InvalidChangeError | UnreadableError)):
                 run.failures.append((method, error is not None))
 
     def _note_duties(self, run: Run, group_index: int, execution: Execution) -> None:
