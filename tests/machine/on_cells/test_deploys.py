@@ -7,9 +7,18 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from clusterconsensus import ApplyError, Committed, DivergedError, ReplayError
+from clusterconsensus import (
+    ApplyError,
+    Committed,
+    DivergedError,
+    InvalidChangeError,
+    Participant,
+    ReplayError,
+)
+from clusterconsensus.client import Client
 from clusterconsensus.machine.cells.deploys import erasure
 from clusterconsensus.runtime.execution import eraser
+from clusterconsensus.runtime.execution.executor import SUSPECT_FAILURES
 from clusterconsensus.transport.grpc import GrpcTransport
 from clusterconsensus.transport.http import HttpTransport
 from clusterconsensus.transport.tcp import TcpTransport
@@ -44,6 +53,14 @@ TABLE = (
 )
 RETIRES_NOTE = (f"    {NOTE}\n", "", "(Machine)", '(Machine, retired=["Order.note"])')
 RENAMED_TOTAL = ("total", "balance")
+WRAPPING = """    def wrap(self, kind: Kind) -> None:
+        self.kind = kind
+
+    @query
+    def wrapping(self) -> Kind:
+        return self.kind
+
+"""
 OWN_SNAPSHOT = (
     *("(Machine)", "(Machine, atomic_since=None)"),
     "    def count",
@@ -75,6 +92,24 @@ async def pair(members, first, second, **options):
     await members.form("a", state=first.Shop(), **options)
     await members.start("b", state=second.Shop(), **options)
     await members["a"].add_participant(members.member("b"))
+
+
+async def pair_for_clients(members, first, second):
+    """Like ``pair``, and return the members' addresses for a client."""
+    addresses = [members.member(name).address for name in "ab"]
+    for name, app, address in zip("ab", (first, second), addresses, strict=True):
+        members.running[name] = Participant(
+            cluster="shop",
+            member=members.member(name),
+            state=app.Shop(),
+            directory=members.directory(name),
+            transport=HttpTransport(address),
+            settings=STEADY,
+        )
+        await members[name].start()
+    await members["a"].init_master()
+    await members["a"].add_participant(members.member("b"))
+    return addresses
 
 
 # -- arguments and results
@@ -145,6 +180,51 @@ def test_old_member_omits_a_new_field_from_queries_and_results(tmp_path):
     run(main())
 
 
+def test_client_reads_a_new_member_of_an_enum_from_a_member_that_knows_it(tmp_path):
+    def with_kinds(names):
+        return version(
+            *("import Machine", "import Machine, query"),
+            *("FEE = 1", f"import enum\nFEE = 1\nKind = enum.StrEnum('Kind', {names!r})"),
+            *("total: int = 5", "kind: Kind = Kind.box"),
+            *("    def count", WRAPPING + "    def count"),
+        )
+
+    old, new = with_kinds("box"), with_kinds("box bag")
+
+    async def main():
+        async with cluster(tmp_path) as members:
+            addresses = await pair_for_clients(members, old, new)
+            await members["a"].transfer_master("b")
+            await members["b"].call(new.Shop.wrap, new.Kind.bag)
+            with pytest.raises(DivergedError, match="Kind has no member"):
+                await members["a"].read(old.Shop.wrapping)
+            async with Client(addresses, cluster="shop") as client:
+                assert await client.read(new.Shop.wrapping) is new.Kind.bag
+
+    run(main())
+
+
+@pytest.mark.slow
+def test_new_field_from_a_client_is_refused_by_an_old_master_and_kept_by_a_new_one(tmp_path):
+    old, new = version(*TABLE), version(*TABLE, *NEW_FIELD)
+    order = new.Order(1, currency="USD")
+
+    async def main():
+        async with cluster(tmp_path) as members:
+            addresses = await pair_for_clients(members, old, new)
+            async with Client(addresses[1:], cluster="shop") as client:
+                for _ in range(20):  # later calls travel on a line
+                    with pytest.raises(InvalidChangeError, match="no field 'currency'"):
+                        await client.call(new.Shop.put, 0, order)
+            await members["a"].transfer_master("b")
+            for key, address in enumerate(addresses):
+                async with Client([address], cluster="shop") as client:
+                    await client.call(new.Shop.put, key, order)
+            assert await members["b"].read(lambda shop: dict(shop.rows)) == {0: order, 1: order}
+
+    run(main())
+
+
 # -- a class that lacks a part of the layout
 
 
@@ -177,8 +257,9 @@ def test_rollback_keeps_a_new_field_and_delays_no_later_election(tmp_path):
             await members["a"].transfer_master("c")
             await members["c"].call(new.Shop.put, 1, new.Order(1, currency="USD"))
             await deploy(members, "c", old.Shop())
-            with pytest.raises(ApplyError, match="currency"):
-                await members["c"].call(old.Shop.raise_price, 1)
+            for _ in range(SUSPECT_FAILURES):  # the host is not the cause
+                with pytest.raises(ApplyError, match="currency"):
+                    await members["c"].call(old.Shop.raise_price, 1)
             for member in members.running.values():
                 await member.read(vars)
                 assert not driver_of(member).replica.local.comes_last
