@@ -12,6 +12,7 @@ from clusterconsensus import (
     Committed,
     DivergedError,
     InvalidChangeError,
+    OutboxHandler,
     Participant,
     ReplayError,
 )
@@ -61,6 +62,10 @@ WRAPPING = """    def wrap(self, kind: Kind) -> None:
         return self.kind
 
 """
+SHIPPED = """    @outbox("rows")
+    def shipped(self, key: int, order: Order, result: None) -> None: ...
+
+"""
 OWN_SNAPSHOT = (
     *("(Machine)", "(Machine, atomic_since=None)"),
     "    def count",
@@ -94,22 +99,28 @@ async def pair(members, first, second, **options):
     await members["a"].add_participant(members.member("b"))
 
 
+async def start_plainly(members, name, app, **options):
+    """Start a member that serves clients."""
+    member = members.member(name)
+    members.running[name] = Participant(
+        cluster="shop",
+        member=member,
+        state=app.Shop(),
+        directory=members.directory(name),
+        transport=HttpTransport(member.address),
+        settings=STEADY,
+        **options,
+    )
+    await members[name].start()
+
+
 async def pair_for_clients(members, first, second):
-    """Like ``pair``, and return the members' addresses for a client."""
-    addresses = [members.member(name).address for name in "ab"]
-    for name, app, address in zip("ab", (first, second), addresses, strict=True):
-        members.running[name] = Participant(
-            cluster="shop",
-            member=members.member(name),
-            state=app.Shop(),
-            directory=members.directory(name),
-            transport=HttpTransport(address),
-            settings=STEADY,
-        )
-        await members[name].start()
+    """Like ``pair``, and return the members' addresses."""
+    await start_plainly(members, "a", first)
+    await start_plainly(members, "b", second)
     await members["a"].init_master()
     await members["a"].add_participant(members.member("b"))
-    return addresses
+    return [members.member(name).address for name in "ab"]
 
 
 # -- arguments and results
@@ -221,6 +232,36 @@ def test_new_field_from_a_client_is_refused_by_an_old_master_and_kept_by_a_new_o
                 async with Client([address], cluster="shop") as client:
                     await client.call(new.Shop.put, key, order)
             assert await members["b"].read(lambda shop: dict(shop.rows)) == {0: order, 1: order}
+
+    run(main())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["dict", "Table"])
+def test_old_master_performs_no_item_with_a_field_that_it_lacks(tmp_path, caplog, kind):
+    edits = (*TABLE, "Machine, Table", "Machine, Table, outbox", "rows: Table", f"rows: {kind}")
+    edits += ("    def count", SHIPPED + "    def count")
+    old, new = version(*edits), version(*edits, *NEW_FIELD)
+    order = new.Order(1, currency="USD")
+    performed = []
+
+    async def perform(key, item):
+        performed.append(item)
+
+    async def main():
+        async with cluster(tmp_path, "a", state=old.Shop()) as members:
+
+            async def restart(app, handlers):
+                await members.stop("a")
+                await start_plainly(members, "a", app, outbox_handlers=handlers)
+
+            await restart(new, [])
+            await members["a"].call(new.Shop.put, 1, order)
+            await restart(old, [OutboxHandler(old.Shop.shipped, perform)])
+            await until(lambda: "currency" in caplog.text)
+            await restart(new, [OutboxHandler(new.Shop.shipped, perform)])
+            await until(lambda: not members["a"].state.rows)
+            assert performed == [order]
 
     run(main())
 

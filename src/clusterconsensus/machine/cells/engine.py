@@ -12,6 +12,7 @@ from clusterconsensus.machine.base import Machine
 from clusterconsensus.machine.cells.deploys.inspection import problem_of
 from clusterconsensus.machine.cells.layouts.description import Description
 from clusterconsensus.machine.cells.runner import Execution, Runner, encoded
+from clusterconsensus.machine.cells.sessions.checkout import Checkout
 from clusterconsensus.machine.cells.sessions.declaration import declaration_of
 from clusterconsensus.machine.cells.sessions.queries import Queries
 from clusterconsensus.machine.cells.sessions.released import Released
@@ -23,7 +24,7 @@ from clusterconsensus.machine.cells.stored.snapshots import (
     frames_in,
     snapshot_of,
 )
-from clusterconsensus.machine.cells.stored.store import Store
+from clusterconsensus.machine.cells.stored.store import ATTRIBUTES, Store
 from clusterconsensus.machine.cells.stored.trees import unpack
 from clusterconsensus.machine.protection.result_copy import copy_of_result
 from clusterconsensus.state import Codec, Context, Readable
@@ -123,6 +124,14 @@ class Engine:
         """Like ``read``, but the result may have objects of the cache. Do not change those."""
         with self.lock:
             return self._queries.run(function, lambda result, _: cast(ResultT, result))
+
+    def check_item(self, attribute: str, key: object) -> None:
+        """Raise ``UnreadableError`` unless a call can load an item. A query may omit fields."""
+        with self.lock:
+            replica = self.replica
+            if replica.binding.gap or replica.binding.may_misfit:
+                place = (attribute, key) if replica.has_rows(attribute) else (ATTRIBUTES, attribute)
+                Checkout(self._declaration.name, replica.store, replica.source).load(*place)
 
     def read_encoded(self, function: Callable[[Any], Any]) -> bytes:
         """Like ``read``, but encode the result for a client."""

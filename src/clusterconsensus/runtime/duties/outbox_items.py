@@ -92,6 +92,8 @@ class OutboxItems:
 
     def logged_form(self, key: object) -> object:
         """See ``outboxes.logged_form``."""
+        if self._cells is not None:  # the action would lack a field, and never be recorded
+            self._cells.engine.check_item(self._attribute, key)
         max_bytes = self._host.settings.max_change_bytes
         return self._read(
             lambda machine: outboxes.logged_form(machine, self._outbox, key, max_bytes)
