@@ -92,6 +92,24 @@ def test_request_group_holds_only_consecutive_numbers() -> None:
     run(main())
 
 
+@pytest.mark.essential
+def test_group_that_is_answered_in_parts_leaves_the_window_with_its_last_part() -> None:
+    async def main() -> None:
+        bench = Bench().serve()
+        for count in (3, 1):
+            for _ in range(count):
+                bench.submit()
+            bench.flush()
+        in_flight = []
+        for number in (1, 2, 3):
+            bench.submits.on_outcomes(number, [b""])
+            in_flight.append(len(bench.submits._in_flight))
+        assert in_flight == [2, 2, 1]
+        assert list(bench.submits._attempt_by_first_request) == [4]
+
+    run(main())
+
+
 def test_submits_wait_for_master_and_session() -> None:
     async def main() -> None:
         bench = Bench()

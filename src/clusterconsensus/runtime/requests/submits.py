@@ -65,6 +65,13 @@ class Attempt(msgspec.Struct):
     last: int
     sent_at: float
     size: int
+    answered: int = 0
+    """How many of its first requests have their outcomes. The master may answer in parts."""
+
+    @property
+    def next_number(self) -> int:
+        """The first request that awaits its outcome."""
+        return self.first + self.answered
 
 
 class SubmitQueue:
@@ -113,7 +120,7 @@ class SubmitQueue:
         self._in_flight: dict[int, Attempt] = {}
         """The attempts in flight, oldest first, excluding those superseded by a resend."""
         self._attempt_by_first_request: dict[int, int] = {}
-        """The latest attempt number for each group, by the group's first request number."""
+        """The latest attempt number for each group, by the ``next_number`` of that attempt."""
         self._next_number = 1
         self._lowest_number = 1
         """A lower bound on the pending request numbers, updated lazily."""
@@ -383,7 +390,7 @@ class SubmitQueue:
         An outcome of None means that the session has expired.
         """
         end = first + len(outcomes)
-        # If these outcomes cover all of the attempt that began at ``first``, it is finished, and
+        # If these outcomes cover the rest of an attempt, from ``first`` on, it is finished, and
         # frees its part of the send window.
         attempt_number = self._attempt_by_first_request.get(first, 0)  # 0 matches no attempt
         sent_attempt = self._attempts.get(attempt_number)
@@ -391,6 +398,10 @@ class SubmitQueue:
             del self._attempts[attempt_number], self._attempt_by_first_request[first]
             if self._in_flight.pop(attempt_number, None) is not None:
                 self._window.on_answered(sent_attempt.size, self._clock() - sent_attempt.sent_at)
+        elif sent_attempt is not None and outcomes:
+            del self._attempt_by_first_request[first]
+            sent_attempt.answered = end - sent_attempt.first
+            self._attempt_by_first_request.setdefault(end, attempt_number)
         if self._unknown:
             # Timed-out requests can be retried only until the later results reach a size limit.
             self._unknown.on_results(sum(len(outcome) for outcome in outcomes if outcome))
@@ -479,8 +490,8 @@ class SubmitQueue:
         del self._attempts[attempt]
         self._remove_from_flight(attempt)
         self._window.narrow()
-        if self._attempt_by_first_request.get(sent.first) == attempt:
-            del self._attempt_by_first_request[sent.first]
+        if self._attempt_by_first_request.get(sent.next_number) == attempt:
+            del self._attempt_by_first_request[sent.next_number]
         self._last_refusal = refusal
         self._queue.extend(
             number for number in range(sent.first, sent.last + 1) if number in self._pending
@@ -583,8 +594,8 @@ class SubmitQueue:
             if not any(request in pending for request in range(attempt.first, attempt.last + 1)):
                 del self._attempts[number]
                 self._remove_from_flight(number)
-                if self._attempt_by_first_request.get(attempt.first) == number:
-                    del self._attempt_by_first_request[attempt.first]
+                if self._attempt_by_first_request.get(attempt.next_number) == number:
+                    del self._attempt_by_first_request[attempt.next_number]
 
     def _fail_overdue(self, now: float) -> None:
         """Fail the requests that have timed out, and find the next deadline."""
