@@ -29,16 +29,17 @@ class CallThread:
     def __init__(self, worker: Worker | None, simulated_seconds: Callable[[], float]) -> None:
         self._worker = worker
         self._simulated_seconds = simulated_seconds
-        self._is_free = asyncio.Event()
-        self._is_free.set()
+        self._changed = asyncio.Event()
         self._is_abandoned = False
+        self._has_readers = True
         self.is_busy = False
         """Whether a slow job is running."""
+        self.is_in_vain = False
+        """Whether nobody needs that job's result any more. The job's end clears this."""
         self.thread_id = 0
         """The thread of the latest job."""
-        self.on_busy: Callable[[], None] = lambda: None
         self.on_free: Callable[[], None] = lambda: None
-        """These two are called when a job proves slow, and when such a job has ended."""
+        """Is called when a slow job has ended."""
 
     def run[T](self, job: Callable[[], T], done: Done[T]) -> None:
         """Run a job, and pass its result or its error to ``done``: now, or else in a callback."""
@@ -66,7 +67,8 @@ class CallThread:
         def finish(_: None = None, error: Exception | None = None) -> None:
             if is_slow:
                 self.is_busy = False
-                self._is_free.set()
+                self.is_in_vain = False
+                self._wake()
                 self.on_free()
                 done(*ended.pop() if ended else (None, error))  # no thread may have started
 
@@ -79,20 +81,32 @@ class CallThread:
             is_slow = not has_ended.acquire(timeout=WAIT_SECONDS)
         if is_slow:
             self.is_busy = True
-            self._is_free.clear()
-            self.on_busy()
         else:
             done(*ended.pop())
+
+    def _wake(self) -> None:
+        self._changed.set()
+        self._changed.clear()
 
     async def wait(self) -> None:
         """Wait until no job is running, or the running one is abandoned."""
         while self.is_busy and not self._is_abandoned:
-            await self._is_free.wait()
+            await self._changed.wait()
+
+    async def wait_to_read(self) -> None:
+        """Wait until no job is running, or the member has stopped."""
+        while self.is_busy and self._has_readers:
+            await self._changed.wait()
+
+    def dismiss_readers(self) -> None:
+        """End ``wait_to_read``, because the member has stopped."""
+        self._has_readers = False
+        self._wake()
 
     def abandon(self) -> None:
-        """Let nobody wait for the running job any longer, because the member has stopped."""
+        """End ``wait``, because the running job may never end."""
         self._is_abandoned = True
-        self._is_free.set()
+        self._wake()
 
     async def aclose(self) -> None:
         """Wait for the running job, and end the thread. An abandoned one ends with the process."""

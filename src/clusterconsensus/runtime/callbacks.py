@@ -8,6 +8,7 @@ from inspect import iscoroutine
 from typing import Any
 
 from clusterconsensus.errors import BrokenInvariantError
+from clusterconsensus.runtime.call_thread import CallThread
 
 logger = logging.getLogger("clusterconsensus.runtime")
 
@@ -16,7 +17,7 @@ CLOSE_SECONDS = 5.0
 
 
 class Callbacks:
-    """A bounded queue of callbacks, which is used only while an async one is running.
+    """A bounded queue of callbacks, which is used only while an async one or a slow call runs.
 
     A member cannot wait for room, because a callback may itself wait for the member.
     """
@@ -31,6 +32,8 @@ class Callbacks:
         """Whether the current task's backlog has overflowed, which is logged once."""
         self.fail: Callable[[Exception], None] | None = None
         """Stops the member; None while it does not run."""
+        self.call_thread: CallThread | None = None
+        """No callback begins while that is busy."""
 
     def call(self, callback: Callable[..., object], *arguments: Any) -> None:
         """Run a callback now, or after the earlier ones.
@@ -41,6 +44,8 @@ class Callbacks:
         Raises:
             BrokenInvariantError: it ran now, and raised.
         """
+        if self._task is None and self.call_thread is not None and self.call_thread.is_busy:
+            self._task = asyncio.create_task(self._run(asyncio.sleep(0)), name="event handler")
         if self._task is not None:
             if len(self._pending) >= self._limit:
                 self._drop_oldest()
@@ -52,13 +57,6 @@ class Callbacks:
             raise _failure(error) from error
         if iscoroutine(result):
             self._task = asyncio.create_task(self._run(result), name="event handler")
-
-    def hold(self, wait: Callable[[], Coroutine[Any, Any, object]]) -> None:
-        """Begin no callback until a coroutine has ended."""
-        if self._task is None:
-            self.call(wait)
-        else:
-            self._pending.appendleft((wait, ()))
 
     def is_calling(self) -> bool:
         """Return whether the current task is the one that runs the callbacks."""
@@ -92,6 +90,10 @@ class Callbacks:
                 await asyncio.sleep(0)
             await self._finish(lambda: first)
             while self._pending:
+                if self.call_thread is not None and self.call_thread.is_busy:
+                    await self._finish(self.call_thread.wait)
+                if not self._pending:  # a close has dropped them
+                    break
                 callback, arguments = self._pending.popleft()
                 await self._finish(callback, *arguments)
         finally:

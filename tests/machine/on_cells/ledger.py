@@ -19,6 +19,7 @@ class Stage:
         self.has_entered = threading.Event()
         self.may_leave = threading.Event()
         self.action = lambda: None
+        self.on_key = lambda: None
 
     def hold(self):
         self.has_entered.set()
@@ -35,7 +36,7 @@ class Row:
 
 class Ledger(Machine):
     rows: Table[int, Row] = {}  # noqa: RUF012
-    by_text = Index(rows, lambda row: row.text)
+    by_text = Index(rows, lambda row: stages[-1].on_key() or row.text)
     count: int = 0
 
     def add(self) -> str:

@@ -11,11 +11,13 @@ from clusterconsensus import (
     Refusal,
     ReplayError,
     SettingsError,
+    SnapshotError,
     StateFailedError,
 )
 from clusterconsensus.consensus.types import EntryKind
 from clusterconsensus.runtime.applier import MAX_RESULT_BYTES
 from clusterconsensus.runtime.execution import fork
+from clusterconsensus.runtime.snapshots import snapshotter
 from tests.machine.on_cells.ledger import Ledger, driver_of, ledgers, texts
 from tests.participant.helpers import STEADY, Book, error_of, run
 from tests.support.patience import until
@@ -140,6 +142,26 @@ def test_parts_without_their_last_entry_have_no_effect(tmp_path, monkeypatch):
             assert await members["c"].call(Ledger.fill, 500) == 500
             assert len(await members["b"].read(texts)) == 500
             await members["b"].snapshot()
+
+    run(main())
+
+
+def test_snapshot_between_parts_fails_if_no_master_can_end_them(tmp_path, monkeypatch):
+    monkeypatch.setattr(snapshotter, "ELECTION_TIMEOUTS", 0)
+
+    async def main():
+        async with ledgers(tmp_path, "ab", SMALL_ENTRIES) as (members, _):
+            execution = driver_of(members["a"]).replica.master.execution
+            monkeypatch.setattr(execution, "may_log_parts", lambda _: False)
+            call = asyncio.ensure_future(members["a"].call(Ledger.fill, 400))
+            follower = driver_of(members["b"])
+            await until(lambda: follower.parts.applier.is_between_parts)
+            driver_of(members["a"]).stop()
+            await members.stop("a")
+            await error_of(call)
+            await until(lambda: not follower.replica.local.has_active_master())
+            with pytest.raises(SnapshotError, match="only a master"):
+                await members["b"].snapshot()
 
     run(main())
 

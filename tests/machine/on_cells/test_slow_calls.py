@@ -1,6 +1,7 @@
 """A slow call delays only the writers, and the master's own readers."""
 
 import asyncio
+import itertools
 from contextlib import closing
 
 import pytest
@@ -9,11 +10,12 @@ from clusterconsensus import (
     ApplyError,
     BrokenInvariantError,
     OutcomeUnknownError,
+    ParticipantClosedError,
     ReadFailedError,
     sync,
 )
 from clusterconsensus.runtime import call_thread
-from clusterconsensus.runtime.execution import slow_calls
+from clusterconsensus.runtime.execution import fork, slow_calls
 from tests.harness.ports import Ports
 from tests.machine.on_cells.ledger import Ledger, driver_of, held_call, ledgers, stages, texts
 from tests.participant.helpers import Told, error_of, run
@@ -61,6 +63,80 @@ def test_callbacks_wait_and_a_deposed_master_discards_its_run(tmp_path):
     run(main())
 
 
+@pytest.mark.essential
+def test_hand_over_needs_no_entry_that_the_slow_call_keeps_from_being_applied(tmp_path):
+    async def main():
+        async with ledgers(tmp_path) as (members, stage):
+            await members["a"].call(Ledger.token)
+            local = driver_of(members["a"]).replica.local
+            members.cuts.isolate("a", "b", "c")
+            earlier = asyncio.ensure_future(members["a"].call(Ledger.add))
+            await until(lambda: local.log.durable_seq > local.commit)
+            slow = await held_call(members, stage)
+            members.cuts.heal()
+            await until(lambda: local.commit > local.applied)
+            await members["c"].transfer_master("b")
+            stage.may_leave.set()
+            assert [await earlier, await slow] == await members["c"].read(texts)
+
+    run(main())
+
+
+@pytest.mark.essential
+def test_member_whose_old_call_still_runs_does_not_stay_master(tmp_path):
+    async def main():
+        async with ledgers(tmp_path) as (members, stage):
+            slow = asyncio.ensure_future(members["a"].call(Ledger.add_slowly, timeout=0.05))
+            assert isinstance(await error_of(slow), OutcomeUnknownError)
+            await until(stage.has_entered.is_set)
+            await members["c"].transfer_master("b")
+            local = driver_of(members["a"]).replica.local
+            assert local.comes_last
+            await asyncio.gather(members["c"].transfer_master("a"), return_exceptions=True)
+            assert await members["c"].call(Ledger.fill, 1) == 1
+            assert not members["a"].is_master
+            stage.may_leave.set()
+            await until(lambda: not local.comes_last)
+
+    run(main())
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("fails", [False, True])
+def test_costly_write_blocks_no_loop_and_shows_no_half(tmp_path, monkeypatch, fails):
+    monkeypatch.setattr(fork, "BULK_SECONDS", 0.0)
+    keys = itertools.count()
+
+    async def main():
+        async with ledgers(tmp_path, "a") as (members, stage):
+            member = members["a"]
+            await member.call(Ledger.token)
+
+            def hold_the_second_write():
+                if next(keys) == 3:  # the fork has computed two keys
+                    stage.hold()
+                    if fails:
+                        raise StopWrite
+
+            stage.on_key = hold_the_second_write
+            rows = member.state.rows
+            batch = asyncio.ensure_future(member.submit_all([["add", [], {}]] * 2))
+            await until(stage.has_entered.is_set)
+            assert (member.state.count, len(rows)) == (0, 0)
+            read = asyncio.ensure_future(member.read(texts, consistency="local"))
+            await asyncio.sleep(0)
+            stage.may_leave.set()
+            found = await asyncio.gather(read, batch, return_exceptions=True)
+            assert not isinstance(found[0], list) or len(found[0]) in (0, 2)
+            assert member.state.count == len(member.state.rows) == (0 if fails else 2)
+
+    run(main())
+
+
+class StopWrite(BaseException):
+    """No index catches this."""
+
+
 def test_cancelled_caller_does_not_cancel_its_call(tmp_path):
     async def main():
         async with ledgers(tmp_path, "a") as (members, stage):
@@ -77,7 +153,10 @@ def test_close_waits_for_the_call_and_logs_nothing_of_it(tmp_path):
     async def main():
         async with ledgers(tmp_path, "a") as (members, stage):
             slow = await held_call(members, stage)
+            read = asyncio.ensure_future(members["a"].read(texts, consistency="local"))
+            await asyncio.sleep(0)
             closing = asyncio.ensure_future(members.stop("a"))
+            assert isinstance(await error_of(read), ParticipantClosedError)
             assert isinstance(await error_of(slow), OutcomeUnknownError)
             assert not closing.done()
             stage.may_leave.set()

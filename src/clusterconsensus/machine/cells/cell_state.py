@@ -11,6 +11,7 @@ from clusterconsensus.machine.cells.deploys.inspection import misreading_of, pro
 from clusterconsensus.machine.cells.engine import Engine
 from clusterconsensus.machine.cells.runner import Runner
 from clusterconsensus.machine.cells.scope import session_of
+from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.sessions.state import LiveState
 from clusterconsensus.machine.methods.timer_steps import Steps
 from clusterconsensus.state import Codec, Context, Readable
@@ -83,26 +84,30 @@ class CellState:
     def writer(self, writes: Sequence[bytes], *, is_bulk: bool) -> Callable[[], None]:
         """Return a function that applies the writes of some calls, in one step for all readers.
 
-        Any thread may call it. It does nothing if a snapshot has replaced the state by then. It
-        raises ``ReplayError`` if the writes do not fit this copy, or the class would misread them.
+        It raises ``ReplayError`` if the writes do not fit this copy, or the class would misread
+        them. With ``is_bulk``, it holds the lock only briefly, and any thread may call it.
         """
         engine, replica = self.engine, self.engine.replica
 
         def write() -> None:
-            with engine.lock:
-                if engine.replica is not replica:
-                    return
-                try:
-                    for each in writes:
-                        engine.apply(each)
-                except DivergedError as error:
-                    raise ReplayError(str(error)) from error
-                if self._checks_new_data and (problem := misreading_of(replica)):
-                    raise ReplayError(problem)
-                if is_bulk:  # another class may have taken over, which can discard them
-                    replica.build_indexes()
+            try:
+                if is_bulk:
+                    copy = engine.apply_to_copy(writes)
+                    self._check_written(copy)
+                    engine.replace(replica, copy)
+                else:
+                    with engine.lock:
+                        for each in writes:
+                            engine.apply(each)
+                    self._check_written(replica)
+            except DivergedError as error:
+                raise ReplayError(str(error)) from error
 
         return write
+
+    def _check_written(self, replica: Replica) -> None:
+        if self._checks_new_data and (problem := misreading_of(replica)):
+            raise ReplayError(problem)
 
     def check(self, directory: str) -> None:
         """Raise ``ReplayError`` unless the class can read all data. This may take long."""

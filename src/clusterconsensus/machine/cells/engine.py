@@ -1,6 +1,6 @@
 """One member's state of a ``Machine``: it applies writes, and runs queries."""
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain
 from threading import RLock
 from typing import Any, cast
@@ -108,6 +108,22 @@ class Engine:
                     changes = self.replica.decode(batch)
                     self.replica.commit(changes)
                     self._queries.follow(changes)
+
+    def apply_to_copy(self, writes: Iterable[bytes]) -> Replica:
+        """Return a copy of the state with some writes, for ``replace``. Readers go on meanwhile."""
+        with self.lock:
+            copy = self.replica.copy()
+        for each in filter(None, writes):
+            for batch in unpack(each):
+                copy.commit(copy.decode(batch))
+        copy.build_indexes()  # another class may have taken over, which can discard them
+        return copy
+
+    def replace(self, old: Replica, new: Replica) -> None:
+        """Use another replica, unless a snapshot has replaced the one that it stems from."""
+        with self.lock:
+            if self.replica is old:
+                self._use(new)
 
     # -- queries
 

@@ -69,6 +69,9 @@ class Runner:
         self._ready_version: int | None = None
         """The version for whose calls this class has taken the store over."""
         self._erasure: Iterator[bytes] | None = None
+        self.clock: Callable[[], float] = lambda: 0.0
+        self.commit_seconds = 0.0
+        """The time of all commits by that clock, which other members will need for them too."""
         self.method = ""
         """The method that is running or has run last. It is empty for an invalid call."""
 
@@ -201,8 +204,10 @@ class Runner:
     def _commit(self, batch: bytes, version: int = 0) -> None:
         """Apply a batch. With the version of a call, refuse one that breaks an index."""
         if batch:
+            began = self.clock()
             changes = self.replica.decode(batch)
             self.replica.commit(changes, version)
+            self.commit_seconds += self.clock() - began
             self._on_commit(changes)
 
 

@@ -13,6 +13,7 @@ from clusterconsensus.runtime.execution.fork import Fork, Run
 from clusterconsensus.runtime.execution.slow_calls import SlowCalls
 from clusterconsensus.runtime.host import Host
 from clusterconsensus.runtime.tracebacks import Tracebacks
+from clusterconsensus.runtime.versions.fit import report_fit
 
 SUSPECT_FAILURES = 3
 """If a method fails this often in a row, its host may be the cause, so the master hands over."""
@@ -61,6 +62,8 @@ class Executor:
         """Drop the fork with the role."""
         if self._fork is not None and not self._leads(self._ballot):
             self._drop_fork()
+            self._thread.is_in_vain = self.slow_calls.is_running
+            report_fit(self._host)
 
     def stop(self) -> None:
         """Begin no further run, and discard the result of a running one."""

@@ -23,8 +23,10 @@ from clusterconsensus.util.clean_context import clean_context
 RUN_SECONDS = 0.02
 RUN_BYTES = 512 * 1024
 """After either, a run begins no further request, so that its callers need not wait for the rest."""
-BULK_BYTES = 64 * 1024
-"""Members apply more writes than this in their call thread."""
+BULK_BYTES = 4 * 1024 * 1024
+BULK_SECONDS = 0.1
+"""Writes that exceed either would block an event loop. Members apply them to a copy of the state,
+in their call thread. That copy would cost too much for smaller ones."""
 
 
 @dataclass(slots=True)
@@ -75,6 +77,7 @@ class Fork:
             assert applier.cells is not None
             limited = partial(with_size_limit, result_encoder(applier.codec))
             self._runner = applier.cells.fork(limited)
+            self._runner.clock = applier.clock
         if request.barrier != self._barrier:  # it is applied, and so are all earlier runs
             self._barrier = request.barrier
             self._sessions = {}
@@ -83,6 +86,8 @@ class Fork:
         sequence = request.seq + self._tokens.sequence_offset
         record = Record(sequence, request.time, self._tokens.first(request.seq, request.level))
         run = Run(request, record)
+        self._runner.commit_seconds = 0.0
+        binding = self._runner.replica.binding
         ends_at = applier.clock() + RUN_SECONDS
         for _ in self._run_requests(run):
             if run.size_bytes > RUN_BYTES or applier.clock() > ends_at:
@@ -90,7 +95,11 @@ class Fork:
         if may_erase and run.has_empty_request:
             self._erase(run)
         self._tokens = self._tokens.after_changes(record.token + len(record.writes), request.level)
-        record.is_bulk |= sum(map(len, record.writes)) > BULK_BYTES
+        record.is_bulk = (
+            sum(map(len, record.writes)) > BULK_BYTES
+            or self._runner.commit_seconds > BULK_SECONDS
+            or self._runner.replica.binding is not binding  # others may have to rebuild indexes
+        )
         run.encoded = encode_record(record)
         return run
 
@@ -104,7 +113,6 @@ class Fork:
             run.erasure_failure = str(error)
         else:
             run.record.erasure = writes or b""
-            run.record.is_bulk |= bool(writes)
 
     def _run_requests(self, run: Run) -> Iterator[None]:
         """Give each request its outcome in the record, and yield after each that has run."""
@@ -153,7 +161,6 @@ class Fork:
         if isinstance(result, StateFailedError):
             raise result
         record.writes.append(execution.writes)
-        record.is_bulk |= execution.takes_over
         run.size_bytes += len(execution.writes)
         if execution.settled or execution.steps:
             self._note_duties(run, group_index, execution)

@@ -15,7 +15,8 @@ def report_fit(host: Host) -> None:
     replica = cells.engine.replica
     lacks_data = bool(cells.engine.gap)
     is_superseded = lacks_data and not replica.binding.is_latest
-    fit = Fit(lacks_data, is_superseded, _checksum(*replica.description.layout.retired))
+    retired = _checksum(*replica.description.layout.retired)
+    fit = Fit(lacks_data, is_superseded, retired, host.parts.call_thread.is_in_vain)
     if fit != host.parts.replica.local.fit:
         host.update_core(FitChanged(fit))
 
