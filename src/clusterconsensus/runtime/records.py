@@ -38,7 +38,7 @@ class Record(msgspec.Struct, array_like=True, gc=False):
 
 
 encode_record = msgspec.msgpack.Encoder().encode
-_decode_record = msgspec.msgpack.Decoder(Record).decode
+decode_record = msgspec.msgpack.Decoder(Record).decode
 
 
 class Parts(list[bytes]):
@@ -60,7 +60,7 @@ class Parts(list[bytes]):
         """Return the record of an entry, given the ``record`` of its first group."""
         data = inline or b"".join(self)
         self.clear()
-        return _decode_record(data)
+        return decode_record(data)
 
 
 def is_new(session: Session | None, number: int) -> bool:
