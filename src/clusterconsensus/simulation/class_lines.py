@@ -1,7 +1,7 @@
 """External clients that use a class's line, with the real code at both of its ends.
 
-A simulated member wraps its state, so it has no typed calls. Here a *packed* call therefore holds
-a workload's JSON, and the number of its operation.
+A simulated member wraps a custom state, which has no typed calls. Here a *packed* call therefore
+holds a workload's JSON, and the number of its operation.
 """
 
 from collections.abc import Callable, Sequence
@@ -46,7 +46,8 @@ class _Handler(ParticipantClientHandler):
 
     def _unpack(self, packed: list[Any], *, keeps_large_encoded: bool = False) -> list[Any]:
         _, operation, text = msgspec.msgpack.decode(msgspec.convert(packed[0], bytes))
-        self._participant.state.call(operation)
+        if self._machine.witness is not None:
+            self._machine.witness.call(operation)
         return [msgspec.json.decode(text)]
 
     def _query_of(self, call: calls.Read) -> tuple[Callable[[Any], Any], Callable[[Any], object]]:

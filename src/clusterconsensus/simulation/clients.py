@@ -15,6 +15,8 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, Literal
 
+import msgspec
+
 from clusterconsensus.errors import (
     ApplyError,
     ConsensusError,
@@ -25,7 +27,7 @@ from clusterconsensus.errors import (
 )
 from clusterconsensus.participant import Participant
 from clusterconsensus.simulation.checkers.history import History, Operation
-from clusterconsensus.simulation.checkers.instrumented_state import InstrumentedState
+from clusterconsensus.simulation.checkers.instrumented_state import RAISES, InstrumentedState
 from clusterconsensus.simulation.class_lines import LineClient
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.external_clients import ExternalClient, operation_asked
@@ -66,6 +68,8 @@ class Clients:
         self.history = History()
         self._stopped = False
         self._tasks: list[asyncio.Task[None]] = []
+        self._outside: set[int] = set()
+        """The operations of external clients."""
         self._shown: dict[int, int] = {}
         self._acknowledged: list[tuple[float, int]] = []
         """Each increase in the number of acknowledged changes, as time and count."""
@@ -151,11 +155,16 @@ class Clients:
     ) -> Operation:
         """Make one call through an external client, and record the outcome."""
         call = self.workload.next(rng)
+        if not _survives_json(call):
+            return await self.call(
+                name, self.cluster.machines[client.failover.address], rng, index, call
+            )
         timeout_seconds = client.choose_timeout(self.plan.patience_seconds, rng.random())
         retries = rng.random() < RETRIES
         lease = rng.random() < 0.5 and self.cluster.uses_leases
         shown = name if index == 0 else f"{name}/{index}"
         operation = self.begin(shown, self.cluster.machines[client.failover.address], call)
+        self._outside.add(operation.number)
         if self.workload.is_read(call):
             consistency: Mode = "lease" if lease else "linearizable"
             answer = client.read(call, consistency=consistency, timeout=timeout_seconds)
@@ -336,7 +345,7 @@ class Clients:
         else:
             self._end(operation, "ok", result)  # first, so that a report shows a wrong response
             if not reads:
-                checker.on_answer(operation.number, self.encoded(result))
+                checker.on_answer(operation.number, self.encoded(operation, result))
                 self._acknowledge(checker.places[operation.number] + 1)
         if not reads:
             if operation.outcome == "not applied":
@@ -350,10 +359,15 @@ class Clients:
         if count > highest:
             self._acknowledged.append((self.cluster.world.now, count))
 
-    def encoded(self, result: Any) -> bytes | None:
-        """Return the encoded result for comparison, or None if the codec cannot encode it."""
+    def encoded(self, operation: Operation, result: Any) -> bytes | None:
+        """Return the encoded result for comparison, or None if its caller cannot get it exactly."""
+        checker, codec = self.cluster.ghost, self.cluster.codec
         try:
-            return self.cluster.codec.encode_result(result)
+            if operation.number in self._outside:
+                logged = checker.results[checker.places[operation.number]] or RAISES
+                if not (logged.startswith(RAISES) or _survives_json(codec.decode_result(logged))):
+                    return None
+            return codec.encode_result(result)
         except Exception:
             return None
 
@@ -407,6 +421,17 @@ class Clients:
                 return result
 
         return submit
+
+
+def _survives_json(value: Any) -> bool:
+    """Return whether a value arrives as it was sent, except that tuples become lists."""
+    try:
+        return bool(
+            msgspec.json.decode(msgspec.json.encode(value))
+            == msgspec.msgpack.decode(msgspec.msgpack.encode(value))
+        )
+    except TypeError, ValueError, OverflowError, msgspec.MsgspecError:
+        return False
 
 
 def _describe_call(call: Any) -> str:

@@ -6,11 +6,12 @@ fault injector's hooks.
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from itertools import accumulate
 from typing import Protocol
 
 from clusterconsensus.consensus import effects, events, messages
 from clusterconsensus.consensus.effects import Effect
-from clusterconsensus.consensus.types import ZERO, Ballot, EntryKind, Incarnation, Role
+from clusterconsensus.consensus.types import ZERO, Ballot, Entry, EntryKind, Incarnation, Role
 from clusterconsensus.settings import Settings
 from clusterconsensus.simulation.checkers.invariants import rule_of
 from clusterconsensus.simulation.checkers.snapshots import read_snapshot
@@ -85,11 +86,32 @@ class EffectObserver:
                 cluster.tell(incarnation.id, "note", f"has recovered up to {effect.seq}")
             elif isinstance(effect, effects.Load):
                 cluster.sometimes["entries read back from the journal"] += 1
+            elif isinstance(effect, effects.CompareSuccessor):
+                self._check_outside_parts(incarnation, "a comparison", effect.seq)
             elif isinstance(effect, effects.Diverged):
                 checker.fail("I-13", f"{incarnation} has diverged: {effect.reason}")
             elif isinstance(effect, effects.Halt):
                 rule, text = rule_of(effect.reason)
                 checker.fail(rule, f"{incarnation} halted: {text}")
+
+    def on_executed(self, incarnation: MemberIncarnation, event: events.Executed) -> None:
+        """Count and record a run, before its master gets the record."""
+        request = incarnation.running.master.execution.request
+        if request is None:
+            return
+        totals = list(accumulate(group.count for group in request.groups))
+        self.cluster.sometimes["run ended early"] += event.count < totals[-1]
+        self.cluster.sometimes["group split"] += event.count not in totals
+        text = f"{event.count} of {totals[-1]} requests; their record has {len(event.record)} bytes"
+        self.cluster.tell(incarnation.id, "note", f"ran {text}")
+
+    def _check_outside_parts(self, incarnation: MemberIncarnation, what: str, seq: int) -> None:
+        log = incarnation.local.log
+
+        def entry_at(seq: int) -> Entry | None:
+            return log.entry(seq) if seq <= log.last_seq and log.is_cached(seq) else None
+
+        self.cluster.ghost.runs.check_outside_parts(f"{what} by {incarnation}", entry_at, seq)
 
     def _mark(
         self, recorder: Recorder, incarnation: MemberIncarnation, found: Sequence[Effect]
@@ -129,6 +151,10 @@ class EffectObserver:
         elif isinstance(message, messages.Prepare):
             if message.transfer_from != ZERO:
                 self._transfers[message.ballot] = None
+        elif isinstance(message, messages.CompareState):
+            self._check_outside_parts(incarnation, "a comparison", message.seq)
+        elif isinstance(message, messages.TransferMaster):
+            self._check_outside_parts(incarnation, "a handover", message.last_seq)
         elif isinstance(message, messages.StartParticipation):
             self._on_chunk(effect.to[0], message)
 

@@ -96,6 +96,8 @@ class InstrumentedState:
         self._checker = checker
         self._member = member
         self.state = state
+        self.replicated = state
+        """What the member snapshots: the state, or the cells that stand for it."""
         self.codec = codec
         self._encode_canonical = result_encoder(codec)
         self._spend = spend
@@ -106,6 +108,11 @@ class InstrumentedState:
         self._data = b""
         self._place = -1
         set_hooks(self, hooks_of(state))
+
+    @property
+    def has_cells(self) -> bool:
+        """Whether masters run the state's calls before they log them."""
+        return self.replicated is not self.state
 
     def call(self, operation: int) -> None:
         """Attribute the changes that the current task submits to this operation; 0 for none."""
@@ -159,7 +166,7 @@ class InstrumentedState:
         """Report that the state was replaced by one that contains ``applied`` changes."""
         self.applied = applied
         self._place = -1
-        self._checker.on_content(self._member, applied, content_of(self.state))
+        self._checker.on_content(self._member, applied, content_of(self.replicated))
 
     # -- State
 

@@ -20,6 +20,13 @@ def reading_pauses(rng: Random) -> list[float]:
     return [rng.uniform(0, longest_seconds) for _ in range(rng.randint(1, 6))]
 
 
+def result_in(outcome: bytes) -> bytes:
+    """Return an outcome as checkers compare it: the encoded result, or the name of the error."""
+    if outcome.startswith(outcomes.RESULT):
+        return outcome.removeprefix(outcomes.RESULT)
+    return RAISES + outcomes.error_of(outcome).kind.encode()
+
+
 def observe(
     applier: Applier, witness: InstrumentedState, count_up_to: Callable[[int], int]
 ) -> None:
@@ -35,16 +42,14 @@ def observe(
     def observed_change(data: bytes, context: Context) -> bytes:
         ordinal = witness.begin_change(data, context)
         outcome = apply_change(data, context)
-        if outcome.startswith(outcomes.RESULT):
-            witness.report_result(ordinal, outcome.removeprefix(outcomes.RESULT))
-        else:
-            witness.report_result(ordinal, RAISES + outcomes.error_of(outcome).kind.encode())
+        witness.report_result(ordinal, result_in(outcome))
         return outcome
 
     def observed_install(installed: Installed) -> None:
         end_install(installed)
         witness.report_install(count_up_to(installed.seq))
 
+    witness.replicated = applier.state
     applier.versions = range(witness.__oldest_state_version__, witness.__state_version__ + 1)
     applier.apply_change = observed_change  # type: ignore[method-assign]
     applier.end_install = observed_install  # type: ignore[method-assign]

@@ -59,6 +59,7 @@ from clusterconsensus.consensus.types import (
     EntryKind,
     member_id_of,
 )
+from clusterconsensus.runtime.records import decode_record
 
 type Show = Callable[[bytes], str]
 """Turns an encoded change or outcome into text."""
@@ -80,12 +81,17 @@ def describe_entry(entry: Entry, results: Sequence[bytes | None] = (), show: Sho
         return f"{head} restore"
     if entry.kind == EntryKind.CLOCK_RESET:
         return f"{head} clock reset"
+    if entry.kind == EntryKind.PART:
+        return f"{head} part of a record ({len(entry.payload)} bytes)"
     if entry.kind == EntryKind.SESSION:
         order = decode_session_order(entry.payload)
         if isinstance(order, CloseSessions):
             return f"{head} close sessions " + " ".join(str(number) for number, _ in order.idle)
         return f"{head} session of {member_id_of(order.owner)}"
-    texts = [text for group in decode_groups(entry.payload) for text in _texts(group.body, show)]
+    groups = decode_groups(entry.payload)
+    texts = [text for group in groups for text in _texts(group.body, show)]
+    if groups and groups[0].record is not None:
+        return f"{head} {_describe_run(texts, groups[0].record, show)}"
     if results:
         shown = (
             f"{text} -> {'no session' if result is None else show(result)}"
@@ -93,6 +99,19 @@ def describe_entry(entry: Entry, results: Sequence[bytes | None] = (), show: Sho
         )
         return f"{head} " + ", ".join(shown)
     return f"{head} " + ", ".join(texts)
+
+
+def _describe_run(texts: list[str], inline: memoryview, show: Show) -> str:
+    """Describe requests that their master has run, with the outcomes if the entry has them."""
+    if not inline:
+        return f"{', '.join(texts)} (their record is in the preceding parts)"
+    record = decode_record(inline)
+    shown = (
+        f"{text} -> {show(outcome) if outcome else 'not run'}"
+        for text, outcome in zip(texts, record.outcomes, strict=False)
+    )
+    written = sum(map(len, record.writes))
+    return f"{', '.join(shown)} (run at {record.sequence}, {written} bytes of writes)"
 
 
 def describe_seats(configuration: Configuration) -> str:

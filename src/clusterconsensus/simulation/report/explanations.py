@@ -252,6 +252,38 @@ RULES = {
         "Check the attempt numbers of submits: a member must ignore every duplicate of an "
         "attempt that it has refused (consensus/replica, runtime/requests/submits).",
     ),
+    "O1": Explanation(
+        "A master runs each call on the state that its whole log leads to.",
+        "A call has missed earlier changes, so its writes may overwrite them.",
+        "Check the barrier (consensus/execution), and when the fork is replaced "
+        "(runtime/execution).",
+    ),
+    "O2": Explanation(
+        "No outcome or write of a call is seen before its entry commits.",
+        "A reader may act on data that a failover then removes.",
+        "Check what the fork shares with the applied state (machine/cells/engine).",
+    ),
+    "O3": Explanation(
+        "A record is logged only in the ballot that has computed it.",
+        "Its calls may have missed the changes of another master.",
+        "Check what a master forgets when it steps down (consensus/execution, runtime/execution).",
+    ),
+    "O4": Explanation(
+        "A master runs exactly the requests that their sessions have not used yet.",
+        "A repeated call takes effect twice, or a new one is skipped.",
+        "Check the fork's copies of the sessions (runtime/execution/fork).",
+    ),
+    "O5": Explanation(
+        "A call's context has the sequence and the time at which its run began.",
+        "Two calls may get the same ids, or see the time go backwards.",
+        "Check the effect Execute (consensus/master), and its use in runtime/execution/fork.",
+    ),
+    "O6": Explanation(
+        "A record in parts counts only with its last entry, and no snapshot, comparison or "
+        "handover lies between its parts.",
+        "A member may lack the beginning of a record, and stop at its last entry.",
+        "Check Parts (runtime/records), and the uses of is_between_parts and is_between_entries.",
+    ),
     "T1": Explanation(
         "A lock never has more holders than it allows, and each holder has a new token.",
         "Two programs can modify the protected resource at the same time.",

@@ -4,7 +4,7 @@ They run only if the continuous checkers found no violation. They compare the cl
 the log, the log with the disks, and the members' states with each other.
 """
 
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 from clusterconsensus.simulation.checkers.history import NEVER, History, Operation, describe
 from clusterconsensus.simulation.checkers.invariants import BrokenError
@@ -12,6 +12,7 @@ from clusterconsensus.simulation.checkers.linearizability import check, frozen
 from clusterconsensus.simulation.checkers.models import Model
 from clusterconsensus.simulation.checkers.replay import memory_of
 from clusterconsensus.simulation.checkers.snapshots import read_snapshot
+from clusterconsensus.simulation.checkers.state_invariants import ClusterChecker
 from clusterconsensus.simulation.clients import Clients
 from clusterconsensus.simulation.cluster import Cluster
 from clusterconsensus.simulation.disk_states import content_of
@@ -26,6 +27,14 @@ instead.
 AHEAD_SECONDS = 30.0
 """How far replicated time may be ahead of a majority's clocks, besides the effect of drift."""
 MAX_DRIFT = 0.3
+
+
+@runtime_checkable
+class ChecksLog(Protocol):
+    """A workload with results that no ``Model`` can predict."""
+
+    def check_log(self, checker: ClusterChecker, operations: list[Operation]) -> None:
+        """Raise ``BrokenError`` unless the committed changes and the clients' results fit."""
 
 
 class FinalChecks:
@@ -58,6 +67,8 @@ class FinalChecks:
         self._check_states()
         self._check_snapshots()
         self._check_history()
+        if isinstance(workload := self.clients.workload, ChecksLog):
+            workload.check_log(checker, self.clients.history.operations)
 
     def _check_durable(self) -> None:
         """Check that every acknowledged change is on a majority of disks (I-21)."""
@@ -115,18 +126,19 @@ class FinalChecks:
             instrumented = machine.witness
             if instrumented is None or machine.is_lost:
                 continue
-            content = content_of(instrumented.state)
+            content = content_of(instrumented.replicated)
             cluster.ghost.on_content(machine.id, instrumented.applied, content)
             copy = machine.id, content, instrumented.state
             other, known, _ = by_applied.setdefault(instrumented.applied, copy)
-            if known != content:
+            has_own_data = instrumented.has_cells and not instrumented.applied
+            if known != content and not has_own_data:
                 raise BrokenError(
                     "I-13",
                     f"after the same {instrumented.applied} changes the snapshots of {other} and "
                     f"{machine} differ",
                 )
-            if machine.participant is not None:
-                cluster.ghost.on_memory(machine.id, memory_of(machine.participant))
+            if machine.participant is not None and (held := memory_of(machine.participant)):
+                cluster.ghost.on_memory(machine.id, held)
         assert cluster.ghost.replay is not None
         if cluster.ghost.replay.runs_class:  # ``on_content`` has installed each snapshot
             return

@@ -117,6 +117,7 @@ class RestoreScenario:
         """Give the new cluster's checker the entries in the backup, and the restore's own entry."""
         old, new = self._old.ghost, self._new.ghost
         *_, jump, last = directory_history(machine.disk, DIRECTORY).entries()
+        new.runs.calls.update(old.runs.calls)
         added = {jump.seq: jump, last.seq: last}
         for seq in range(1, last_seq + 1):
             entry = added.get(seq) or old.chosen[seq]
@@ -175,4 +176,4 @@ class RestoreScenario:
             if found.outcome is Outcome.NOT_APPLIED:
                 checker.on_refusal(number)
         else:
-            checker.on_answer(number, self._clients.encoded(result))
+            checker.on_answer(number, self._clients.encoded(operation, result))

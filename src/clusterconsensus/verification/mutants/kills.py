@@ -32,6 +32,7 @@ from clusterconsensus.verification.mutants.runtime_checks import RUNTIME_CHECKS
 from clusterconsensus.verification.mutants.table import EXPECT, Mutant
 from clusterconsensus.verification.mutants.transport_checks import TRANSPORT_CHECKS
 from clusterconsensus.verification.mutants.unit_checks import UNIT_CHECKS, quiet
+from clusterconsensus.verification.runs import seeds as runs
 
 DRILLS = {**UNIT_CHECKS, **RUNTIME_CHECKS, **TRANSPORT_CHECKS, **CLUSTER_CHECKS, **DEPLOY_CHECKS}
 """The targeted checks by name. Those that need an event loop are async functions."""
@@ -127,7 +128,10 @@ def _drill(check: Callable[[], object], _: int) -> None:
 
 
 def _cluster(seed: int, workload: str | None, faults: tuple[str, ...] | None) -> None:
-    violation = seeds.run(plan.draw(seed, workload=workload, faults=faults)).violation
+    if workload == runs.NAME:
+        violation = runs.run_seed(seed, faults, seconds=runs.SHORT_SECONDS).violation
+    else:
+        violation = seeds.run(plan.draw(seed, workload=workload, faults=faults)).violation
     if violation is not None:
         raise ViolationError(violation)
 

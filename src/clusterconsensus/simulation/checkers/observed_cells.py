@@ -1,0 +1,103 @@
+"""Lets a checker observe a class whose calls run once, and makes some of those calls slow."""
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any
+
+from clusterconsensus.consensus.types import Ballot
+from clusterconsensus.machine.cells.cell_state import CellState
+from clusterconsensus.machine.cells.runner import Execution, Runner
+from clusterconsensus.runtime.execution.fork import RUN_SECONDS
+from clusterconsensus.simulation.checkers.instrumented_state import InstrumentedState
+from clusterconsensus.simulation.checkers.runs import Call, RunChecker
+from clusterconsensus.state import Context
+
+ENDS_RUN = 0.05
+"""The probability that a call uses up the time of its run."""
+OUTLASTS_WAIT = 0.15
+"""The probability that the event loop goes on beside a run or a bulk write."""
+SLOW_SECONDS = 0.06
+SLOW_FACTOR = 10
+"""Such a job takes up to ``SLOW_SECONDS``, and this many times the delay of a slow machine."""
+
+
+class ObservedCells:
+    """The observer of one process's cells.
+
+    Arguments:
+        witness: The process's codec, which counts its changes.
+        spend: Keeps the machine busy for the given number of seconds.
+        ballot: Returns the ballot in which the member leads.
+    """
+
+    def __init__(
+        self,
+        member: str,
+        witness: InstrumentedState,
+        checker: RunChecker,
+        rng: Random,
+        spend: Callable[[float], None],
+        ballot: Callable[[], Ballot],
+    ) -> None:
+        self._member = member
+        self._witness = witness
+        self._checker = checker
+        self._rng = rng
+        self._spend = spend
+        self._ballot = ballot
+
+    def call_seconds(self) -> float:
+        """See ``Probes.call_seconds``."""
+        delay = self._witness.apply_seconds
+        if not delay and self._rng.random() >= OUTLASTS_WAIT:
+            return 0.0
+        return self._rng.random() * (SLOW_SECONDS + SLOW_FACTOR * delay)
+
+    def observe(self, cells: CellState) -> None:
+        """Report the calls on each fork of a state, and the writes that it applies."""
+        fork, writer = cells.fork, cells.writer
+
+        def observed_fork(encode_result: Callable[[Any], bytes]) -> Runner:
+            runner = fork(encode_result)
+            self._observe_calls(runner, cells)
+            return runner
+
+        def observed_writer(writes: Sequence[bytes], *, is_bulk: bool) -> Callable[[], None]:
+            write = writer(writes, is_bulk=is_bulk)
+
+            def observed_write() -> None:
+                write()
+                first = self._witness.applied
+                self._witness.applied += len(writes)
+                self._checker.on_written(self._member, first, writes, cells.engine.digest)
+
+            return observed_write
+
+        cells.fork = observed_fork
+        cells.writer = observed_writer  # type: ignore[method-assign]
+
+    def _observe_calls(self, runner: Runner, cells: CellState) -> None:
+        execute = runner.execute
+
+        def observed(change: bytes, context: Context, *more: Any, **named: Any) -> Execution:
+            applied, before = cells.engine.digest, runner.replica.store.digest
+            execution = execute(change, context, *more, **named)
+            call = Call(change, context, execution.writes, before, runner.replica.store.digest)
+            is_visible = cells.engine.digest != applied
+            self._checker.on_call(self._member, self._ballot(), call, is_visible=is_visible)
+            if self._rng.random() < ENDS_RUN:
+                self._spend(1.1 * RUN_SECONDS)
+            return execution
+
+        runner.execute = observed  # type: ignore[method-assign]
+
+
+def count_writes(cells: CellState, witness: InstrumentedState) -> None:
+    """Have a witness only count the changes whose writes a state applies."""
+    writer = cells.writer
+
+    def counting_writer(writes: Sequence[bytes], *, is_bulk: bool) -> Callable[[], None]:
+        witness.applied += len(writes)
+        return writer(writes, is_bulk=is_bulk)
+
+    cells.writer = counting_writer  # type: ignore[method-assign]
