@@ -58,6 +58,11 @@ class StateKind:
         """The object that the application has passed."""
         self.name = type(given).__name__
 
+    @property
+    def runs_calls_once(self) -> bool:
+        """Whether a member gives the state cells."""
+        return False
+
     def check(self) -> None:
         """Raise ``SettingsError`` unless a member can replicate the state."""
         check_state(self.given)
@@ -125,6 +130,11 @@ class TypedKind(StateKind):
         self.live = machine
         self.signed = machine if type(machine).apply is Machine.apply else None
 
+    @property
+    @override
+    def runs_calls_once(self) -> bool:
+        return switch.IS_ON and type(self._machine).snapshot is Machine.snapshot
+
     @override
     def check(self) -> None:
         super().check()
@@ -145,8 +155,7 @@ class TypedKind(StateKind):
 
     @override
     def replicated(self, codec: Codec) -> State:
-        is_on_cells = switch.IS_ON and type(self._machine).snapshot is Machine.snapshot
-        return CellState(self._machine, codec) if is_on_cells else self._machine
+        return CellState(self._machine, codec) if self.runs_calls_once else self._machine
 
     @override
     def version_declaration(self, version: int) -> str:
