@@ -56,7 +56,11 @@ def some() -> list[str]:
     found, seen = [], {""}
     for name, mutant in MUTANTS.items():
         way = way_of(mutant)
-        kinds = {mutant.section, way, *(rule for rule in mutant.violates if "I-" in rule)}
+        kinds = {
+            mutant.section,
+            way,
+            *(rule for rule in mutant.violates if rule.startswith(("I-", "O"))),
+        }
         if way and not kinds <= seen:
             found.append(name)
             seen |= kinds
@@ -131,6 +135,7 @@ def test_mutant_names_are_unique_and_in_kebab_case() -> None:
 def test_every_invariant_has_a_mutant() -> None:
     broken = {rule for mutant in MUTANTS.values() for rule in mutant.violates}
     assert {f"I-{number}" for number in range(1, 23)} <= broken
+    assert {f"O{number}" for number in range(1, 7)} <= {each.reported for each in MUTANTS.values()}
 
 
 @pytest.mark.slow

@@ -51,8 +51,8 @@ class RunChecker:
         self._entry_at = entry_at
         self._fail = fail
         self._count = count
-        self.calls: dict[tuple[Ballot, int], Call] = {}
-        """Every call that has run, by its master's ballot and its token."""
+        self.calls: dict[tuple[Ballot, int, int], Call] = {}
+        """Every call that has run, by its master's ballot, and its sequence and index."""
         self._committed: list[Call] = []
         self._digest: int | None = None
         """That of the state after the committed calls, if a fork has reported it."""
@@ -67,7 +67,7 @@ class RunChecker:
         """Record a call on a fork. ``is_visible`` is whether it has changed the applied state."""
         if is_visible:
             self._fail("O2", f"readers of {member} see the writes of a call that is not committed")
-        self.calls[ballot, call.context.token] = call
+        self.calls[ballot, call.context.sequence, call.context.index] = call
 
     def on_written(self, member: str, first: int, writes: Sequence[bytes], digest: int) -> None:
         """Check the writes that a member has applied after ``first`` changes, and their result."""
@@ -148,10 +148,10 @@ class RunChecker:
         if record.token + context.index != context.token:
             token = record.token + context.index
             self._fail("O1", f"{place} has run with the token {token}, not {context.token}")
-        call = self.calls.get((entry.ballot, context.token))
+        call = self.calls.get((entry.ballot, context.sequence, context.index))
         if call is None or (call.data, call.writes) != (data, record.writes[context.index]):
             self._fail("O3", f"{place} has not run in that ballot")
-        if (call.context.sequence, call.context.time) != (context.sequence, context.time):
+        if call.context.time != context.time:
             self._fail("O5", f"{place} has run with {call.context}, but is logged with {context}")
         if call.context != context:
             self._fail("O1", f"{place} has run with {call.context}, but the log gives {context}")

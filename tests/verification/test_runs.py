@@ -1,0 +1,28 @@
+"""Simulated clusters of a class whose calls run once pass under all faults (O1 to O6).
+
+Set ``RUN_SEEDS=2000`` for a longer search. ``verification.runs.seeds`` repeats a seed.
+"""
+
+from collections import Counter
+
+import pytest
+
+from clusterconsensus.verification.runs.seeds import REQUIRED, SHORT_SECONDS, run_seed
+from tests.support.searches import how_many
+
+pytestmark = [pytest.mark.search, pytest.mark.slow]
+
+ENOUGH = 200
+"""This many seeds reach every rare path."""
+SEEDS = how_many(6, ENOUGH, "RUN_SEEDS")
+
+
+def test_seeds_pass_and_reach_every_rare_path(restart_timeout):
+    sometimes = Counter()
+    for seed in range(SEEDS):
+        result = run_seed(seed, seconds=None if SEEDS >= ENOUGH else SHORT_SECONDS)
+        restart_timeout(result)
+        assert result.violation is None, f"seed {seed}"
+        sometimes.update(result.sometimes)
+    assert sometimes["record in parts"]
+    assert SEEDS < ENOUGH or [name for name in REQUIRED if not sometimes[name]] == []
