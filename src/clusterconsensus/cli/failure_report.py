@@ -37,6 +37,11 @@ class NotRepeatedError(Exception):
     """Running the same seed again gave a different trace."""
 
 
+def _print_not_repeated(seed: int, consequence: str) -> None:
+    text = f"seed {seed} cannot be repeated, because the class is not deterministic"
+    print(f"warning: {text}. {consequence}", file=sys.stderr)
+
+
 def print_paragraph(text: str, out: TextIO, indent: int = 0) -> None:
     """Print a paragraph that fits the terminal."""
     width = max(30, min(WIDEST_COLUMNS, shutil.get_terminal_size().columns))
@@ -117,7 +122,9 @@ def record(seed: int, options: Options, plan: Plan, expected: Result) -> Recordi
         max_others=KEPT_LINES,
     )
     result = run_seed(seed, options, plan=plan, recorder=recorder)
-    if result.trace != expected.trace:
+    if result.trace != expected.trace and options.may_vary:
+        _print_not_repeated(seed, "The recording shows another run of it")
+    elif result.trace != expected.trace:
         raise NotRepeatedError(
             f"seed {seed} is not reproducible: its trace is {result.trace} and was {expected.trace}"
         )
@@ -189,7 +196,7 @@ def _print_violation(result: Result, options: Options, out: TextIO) -> None:
     print_paragraph(violation.text, out, 2)
     print(file=out)
     print_explanation(violation, out)
-    if options.state and violation.rule in NOT_EQUAL:
+    if options.state and violation.rule in NOT_EQUAL and not options.may_vary:
         print_paragraph(f"What to change: {STATE_ADVICE}", out, 2)
     print(file=out)
     print(f"  replay:   {options.command(result.seed)}", file=out, flush=True)
@@ -204,12 +211,16 @@ def _shrink(plan: Plan, result: Result, options: Options, out: TextIO) -> tuple[
     try:
         return shrink(plan, violation, lambda candidate: run_seed(seed, options, plan=candidate))
     except ValueError as error:
+        if options.may_vary:
+            _print_not_repeated(seed, "Its fault plan cannot be minimized")
+            return plan, result
         raise NotRepeatedError(str(error)) from error
 
 
 def _print_smaller(plan: Plan, smaller: Plan, options: Options, out: TextIO) -> None:
     if smaller == plan:
-        print("  the fault plan is already minimal", file=out)
+        verdict = "was not reduced" if options.may_vary else "is already minimal"
+        print(f"  the fault plan {verdict}", file=out)
         return
     kinds = ", ".join(dict.fromkeys(action.fault for action in smaller.actions))
     print(f"  smaller:  {options.command(plan.seed, smaller)}", file=out)

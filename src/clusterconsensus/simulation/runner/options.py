@@ -7,6 +7,7 @@ import msgspec
 
 from clusterconsensus.machine.loading import load_list
 from clusterconsensus.runtime.duties.outbox_handler import OutboxHandler
+from clusterconsensus.runtime.kinds import kind_of
 from clusterconsensus.simulation.faults.plan import Plan, draw
 from clusterconsensus.simulation.outboxes import UNTESTED
 from clusterconsensus.simulation.report.recording import Recorder
@@ -52,6 +53,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     def are_default(self) -> bool:
         """Whether no option is set, so that a long run should cover all rare paths."""
         return self == Options()
+
+    @property
+    def may_vary(self) -> bool:
+        """Whether the state may be nondeterministic, so that a seed need not repeat its run."""
+        return bool(self.state) and kind_of(load_state(self.state).example).runs_calls_once
 
     def plan(self, seed: int) -> Plan:
         """Return the plan of a seed.

@@ -27,6 +27,9 @@ The checks, by the name that their findings carry:
 - ``results``: every result can be encoded, and none is a mutable part of the state;
 - ``raising``: a change that raises leaves the state unchanged.
 
+A class whose calls run only on the master has the fewer checks of ``cells``. For such a class,
+``determinism`` is only a warning that a seed cannot be repeated.
+
 Reading order: ``findings``, ``apply``, the in-process ``result_checks``, ``snapshots``, ``resume``
 and ``transactions``, then ``determinism`` with ``messages`` and ``child``, and ``suite``.
 """

@@ -16,6 +16,7 @@ from clusterconsensus.machine.loading import load_state, load_workload
 from clusterconsensus.simulation.disk_states import Scratch, content_of
 from clusterconsensus.simulation.state_checks.apply import draw, perform, place_in_log
 from clusterconsensus.simulation.state_checks.findings import shown
+from clusterconsensus.simulation.state_checks.forked_class import as_replicated
 from clusterconsensus.simulation.state_checks.messages import ChildReply, Task, digest, digest_all
 from clusterconsensus.state import DiskState
 
@@ -48,7 +49,7 @@ def main() -> None:
         own = draw(load_workload(task.workload), loaded, task.seed, len(task.changes))
         reply(ChildReply("workload", 0, digest_all(own)))
     scratch = Scratch()
-    state = scratch.open(loaded.factory())
+    state = scratch.open(as_replicated(loaded.factory(), loaded.codec))
     steps = place_in_log(task.changes, task.seed, task.version)
     every = max(1, len(steps) // 10)
     for number, step in enumerate(steps, 1):

@@ -13,6 +13,7 @@ import msgspec
 
 from clusterconsensus.simulation.runner.subprocesses import answer
 from clusterconsensus.simulation.state_checks.apply import FoundError, first_difference
+from clusterconsensus.simulation.state_checks.cells import as_unrepeatable
 from clusterconsensus.simulation.state_checks.findings import Finding
 from clusterconsensus.simulation.state_checks.messages import ChildReply, Task, digest_all
 from clusterconsensus.simulation.state_checks.result_checks import Trial
@@ -107,6 +108,7 @@ def compare_processes(
     for environment, lines in zip(environments[1:], runs[1:], strict=True):
         finding = _compare(trial, hints, (environments[0], runs[0]), (environment, lines))
         if finding is not None:
+            finding = as_unrepeatable(finding) if trial.runs_calls_once else finding
             return Comparison([*found, finding], text, environment.elsewhere)
     return Comparison(found, text, False)
 

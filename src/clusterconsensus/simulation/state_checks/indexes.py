@@ -3,7 +3,7 @@
 from clusterconsensus.machine import Machine
 from clusterconsensus.machine.atomic.plan import plan_of
 from clusterconsensus.machine.indexes.catalog import guard_indexes, outdated_index
-from clusterconsensus.simulation.state_checks.apply import perform
+from clusterconsensus.simulation.state_checks.apply import Step, perform
 from clusterconsensus.simulation.state_checks.findings import Finding
 from clusterconsensus.simulation.state_checks.result_checks import Trial
 from clusterconsensus.util.clean_context import clean_context
@@ -22,14 +22,17 @@ def check_indexes(trial: Trial) -> list[Finding]:
     for step in trial.steps[:MAX_STEPS]:
         perform(machine, trial.loaded.codec, step)
         if name := clean_context().run(outdated_index, machine):
-            return [
-                Finding(
-                    "indexes",
-                    f"the index {name} differs from the one that a restart would build",
-                    "Let its key function depend only on the row, and not on a variable that "
-                    "changes. Do not change a row that is declared immutable.",
-                    trial.where("apply"),
-                    trial.describe(step),
-                )
-            ]
+            return [outdated(trial, step, name)]
     return []
+
+
+def outdated(trial: Trial, step: Step, name: str) -> Finding:
+    """Return the finding for an index that is wrong after a step."""
+    return Finding(
+        "indexes",
+        f"the index {name} differs from the one that a restart would build",
+        "Let its key function depend only on the row, and not on a variable that changes. Do not "
+        "change a row that is declared immutable.",
+        trial.where("apply"),
+        trial.describe(step),
+    )

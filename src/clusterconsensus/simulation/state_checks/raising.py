@@ -10,7 +10,7 @@ from clusterconsensus.machine import Machine
 from clusterconsensus.machine.atomic.runner import AtomicRunner
 from clusterconsensus.machine.base import attributes_of, execute, resolve
 from clusterconsensus.simulation.disk_states import commit
-from clusterconsensus.simulation.state_checks.apply import Answer, perform
+from clusterconsensus.simulation.state_checks.apply import Answer, Step, perform
 from clusterconsensus.simulation.state_checks.findings import Finding
 from clusterconsensus.simulation.state_checks.result_checks import Trial
 from clusterconsensus.state import whole
@@ -27,16 +27,10 @@ _decode_attributes = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 def check_raising(trial: Trial, answers: list[Answer]) -> list[Finding]:
     """Check that ``apply`` leaves the state unchanged when it raises."""
     example = trial.loaded.example
-    is_machine = isinstance(example, Machine)
     if isinstance(example, Machine) and attributes_of(type(example)).atomic.is_in_force(
         trial.loaded.version
     ):
         return _check_undo(trial)
-    advice = "Validate before modifying the state. Modifications made before an exception are kept"
-    if is_machine:
-        advice += ", because the class is not atomic in this version: see atomic_since."
-    else:
-        advice += ", on every member."
     raising = [index for index, each in enumerate(answers) if each.raised and not each.is_invalid]
     failed = [index for index in raising if not answers[index].is_refused]
     refused = [index for index in raising if answers[index].is_refused]
@@ -44,17 +38,25 @@ def check_raising(trial: Trial, answers: list[Answer]) -> list[Finding]:
     # A refusal may keep a change on purpose, such as the count of failed logins.
     for indexes in (failed[:limit], refused[:MAX_REFUSED_STEPS]):
         if (index := _first_altering(trial, indexes)) is not None:
-            return [
-                Finding(
-                    "raising",
-                    f"apply altered the state and then raised {answers[index].shown}",
-                    advice,
-                    trial.where("apply"),
-                    trial.describe(trial.steps[index]),
-                    "warning" if answers[index].is_refused else "error",
-                )
-            ]
+            return [altered(trial, trial.steps[index], answers[index])]
     return []
+
+
+def altered(trial: Trial, step: Step, answer: Answer) -> Finding:
+    """Return the finding for a step that has changed the state, and then raised."""
+    advice = "Validate before modifying the state. Modifications made before an exception are kept"
+    if isinstance(trial.loaded.example, Machine):
+        advice += ", because the class is not atomic in this version: see atomic_since."
+    else:
+        advice += ", on every member."
+    return Finding(
+        "raising",
+        f"apply altered the state and then raised {answer.shown}",
+        advice,
+        trial.where("apply"),
+        trial.describe(step),
+        "warning" if answer.is_refused else "error",
+    )
 
 
 def _first_altering(trial: Trial, indexes: list[int]) -> int | None:

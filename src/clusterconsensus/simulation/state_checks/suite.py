@@ -12,7 +12,12 @@ from clusterconsensus.machine.loading import (
 from clusterconsensus.machine.protection.forbidden_calls import CallDetector
 from clusterconsensus.simulation.disk_states import Scratch
 from clusterconsensus.simulation.machine_calls import with_omitted_fields
-from clusterconsensus.simulation.state_checks.apply import FoundError, draw, place_in_log
+from clusterconsensus.simulation.state_checks.apply import Answer, FoundError, draw, place_in_log
+from clusterconsensus.simulation.state_checks.cells import (
+    as_unrepeatable,
+    check_stored_values,
+    check_writes,
+)
 from clusterconsensus.simulation.state_checks.determinism import compare_processes
 from clusterconsensus.simulation.state_checks.findings import Finding, Findings
 from clusterconsensus.simulation.state_checks.indexes import check_indexes
@@ -153,6 +158,12 @@ class _Examination:
             f"results of {len(answers)} changes of seed {seed}; apply raised for {raised} of them"
         )
         self.add(check_results(trial, answers))
+        if trial.runs_calls_once:
+            self.add(check_stored_values(trial, answers))
+            self.add(check_writes(trial))
+            self.checked.append("stored values, indexes, raising, and a start on the snapshot")
+            self._check_repeatable(trial, answers, names, seed, hash_seeds)
+            return
         detector = CallDetector()
         self.add(check_sentinels(trial, detector))
         self.checked.append("sentinels: clocks, random sources, files, network, environment")
@@ -188,6 +199,24 @@ class _Examination:
         if late is not None:
             self.add(late)
             self.checked.append("snapshot chunks, produced in another thread while apply continues")
+
+    def _check_repeatable(
+        self,
+        trial: Trial,
+        answers: list[Answer],
+        names: tuple[str | None, str | None],
+        seed: int,
+        hash_seeds: Sequence[int],
+    ) -> None:
+        """Warn if a class cannot repeat a seed. That is no error, so no part of it is required."""
+        factory, workload = names
+        found = [*map(as_unrepeatable, check_second_instance(trial, answers))]
+        where = "in this process"
+        if factory is not None and not found:
+            comparison = compare_processes(trial, (factory, workload or ""), seed, hash_seeds, {})
+            found, where = comparison.found, f"with {comparison.environments}"
+        self.add(found)
+        self.checked.append(f"whether a seed can be repeated, {where}")
 
     def _compare_processes(
         self,
