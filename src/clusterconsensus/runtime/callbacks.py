@@ -45,7 +45,8 @@ class Callbacks:
             BrokenInvariantError: it ran now, and raised.
         """
         if self._task is None and self.call_thread is not None and self.call_thread.is_busy:
-            self._task = asyncio.create_task(self._run(asyncio.sleep(0)), name="event handler")
+            run = self._run(self.call_thread.wait)
+            self._task = asyncio.create_task(run, name="event handler")
         if self._task is not None:
             if len(self._pending) >= self._limit:
                 self._drop_oldest()
@@ -56,7 +57,7 @@ class Callbacks:
         except Exception as error:
             raise _failure(error) from error
         if iscoroutine(result):
-            self._task = asyncio.create_task(self._run(result), name="event handler")
+            self._task = asyncio.create_task(self._run(lambda: result), name="event handler")
 
     def is_calling(self) -> bool:
         """Return whether the current task is the one that runs the callbacks."""
@@ -83,12 +84,12 @@ class Callbacks:
             self._pending.popleft()
             self._pending.popleft()
 
-    async def _run(self, first: Coroutine[Any, Any, object]) -> None:
-        """Await the coroutine of a callback that has begun, and then run the pending callbacks."""
+    async def _run(self, first: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """Await the coroutine that ``first`` returns, and then run the pending callbacks."""
         try:
             if self._task is None:  # an eager task starts before it is assigned
                 await asyncio.sleep(0)
-            await self._finish(lambda: first)
+            await self._finish(first)
             while self._pending:
                 if self.call_thread is not None and self.call_thread.is_busy:
                     await self._finish(self.call_thread.wait)
