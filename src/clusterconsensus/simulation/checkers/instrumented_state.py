@@ -105,6 +105,8 @@ class InstrumentedState:
         """The virtual time that each ``apply`` takes."""
         self.applied = 0
         """The number of changes that the state contains."""
+        self.written_seq = 0
+        """For cells, the sequence of their latest record or snapshot."""
         self._data = b""
         self._place = -1
         set_hooks(self, hooks_of(state))
@@ -166,7 +168,7 @@ class InstrumentedState:
         """Report that the state was replaced by one that contains ``applied`` changes."""
         self.applied = applied
         self._place = -1
-        self._checker.on_content(self._member, applied, content_of(self.replicated))
+        self._checker.on_content(self._member, applied, content_of(self.state))
 
     # -- State
 

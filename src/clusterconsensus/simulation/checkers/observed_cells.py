@@ -1,16 +1,19 @@
 """Lets a checker observe a class whose calls run once, and makes some of those calls slow."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from random import Random
 from typing import Any
 
 from clusterconsensus.consensus.types import Ballot
 from clusterconsensus.machine.cells.cell_state import CellState
 from clusterconsensus.machine.cells.runner import Execution, Runner
+from clusterconsensus.runtime.applier import Applier
 from clusterconsensus.runtime.execution.fork import RUN_SECONDS
+from clusterconsensus.runtime.replicated_data import Installed
 from clusterconsensus.simulation.checkers.instrumented_state import InstrumentedState
-from clusterconsensus.simulation.checkers.runs import Call, RunChecker
-from clusterconsensus.state import Context
+from clusterconsensus.simulation.checkers.runs import Call
+from clusterconsensus.simulation.checkers.state_invariants import ClusterChecker
+from clusterconsensus.state import Context, whole
 
 ENDS_RUN = 0.05
 """The probability that a call uses up the time of its run."""
@@ -34,7 +37,7 @@ class ObservedCells:
         self,
         member: str,
         witness: InstrumentedState,
-        checker: RunChecker,
+        checker: ClusterChecker,
         rng: Random,
         spend: Callable[[float], None],
         ballot: Callable[[], Ballot],
@@ -53,9 +56,9 @@ class ObservedCells:
             return 0.0
         return self._rng.random() * (SLOW_SECONDS + SLOW_FACTOR * delay)
 
-    def observe(self, cells: CellState) -> None:
-        """Report the calls on each fork of a state, and the writes that it applies."""
-        fork, writer = cells.fork, cells.writer
+    def observe(self, applier: Applier, cells: CellState) -> None:
+        """Report the calls on each fork of a state, and the writes and snapshots that it gets."""
+        fork, writer, end_install = cells.fork, cells.writer, applier.end_install
 
         def observed_fork(encode_result: Callable[[Any], bytes]) -> Runner:
             runner = fork(encode_result)
@@ -63,41 +66,46 @@ class ObservedCells:
             return runner
 
         def observed_writer(writes: Sequence[bytes], *, is_bulk: bool) -> Callable[[], None]:
-            write = writer(writes, is_bulk=is_bulk)
+            seq, write = applier.applied + 1, writer(writes, is_bulk=is_bulk)
 
             def observed_write() -> None:
                 write()
-                first = self._witness.applied
-                self._witness.applied += len(writes)
-                self._checker.on_written(self._member, first, writes, cells.engine.digest)
+                self._reach(seq)
+                self._checker.runs.on_written(self._member, seq, writes, cells.engine.digest)
 
             return observed_write
 
+        def observed_install(installed: Installed) -> None:
+            end_install(installed)
+            self._reach(installed.seq)
+            self._checker.on_cells(self._member, installed.seq, whole(cells.snapshot()))
+
+        applier.end_install = observed_install  # type: ignore[method-assign]
         cells.fork = observed_fork
         cells.writer = observed_writer  # type: ignore[method-assign]
 
+    def _reach(self, seq: int) -> None:
+        self._witness.written_seq = seq
+        self._witness.applied = self._checker.count_up_to(seq)
+
     def _observe_calls(self, runner: Runner, cells: CellState) -> None:
-        execute = runner.execute
+        execute, erase_retired, runs = runner.execute, runner.erase_retired, self._checker.runs
 
         def observed(change: bytes, context: Context, *more: Any, **named: Any) -> Execution:
             applied, before = cells.engine.digest, runner.replica.store.digest
             execution = execute(change, context, *more, **named)
             call = Call(change, context, execution.writes, before, runner.replica.store.digest)
             is_visible = cells.engine.digest != applied
-            self._checker.on_call(self._member, self._ballot(), call, is_visible=is_visible)
+            runs.on_call(self._member, self._ballot(), call, is_visible=is_visible)
             if self._rng.random() < ENDS_RUN:
                 self._spend(1.1 * RUN_SECONDS)
             return execution
 
+        def observed_erasure(version: int, retired: Collection[str]) -> bytes | None:
+            before = runner.replica.store.digest
+            if writes := erase_retired(version, retired):
+                runs.on_erasure(self._ballot(), writes, before, runner.replica.store.digest)
+            return writes
+
+        runner.erase_retired = observed_erasure  # type: ignore[method-assign, assignment]
         runner.execute = observed  # type: ignore[method-assign]
-
-
-def count_writes(cells: CellState, witness: InstrumentedState) -> None:
-    """Have a witness only count the changes whose writes a state applies."""
-    writer = cells.writer
-
-    def counting_writer(writes: Sequence[bytes], *, is_bulk: bool) -> Callable[[], None]:
-        witness.applied += len(writes)
-        return writer(writes, is_bulk=is_bulk)
-
-    cells.writer = counting_writer  # type: ignore[method-assign]

@@ -27,10 +27,16 @@ def result_in(outcome: bytes) -> bytes:
     return RAISES + outcomes.error_of(outcome).kind.encode()
 
 
+def attach(applier: Applier, witness: InstrumentedState) -> None:
+    """Show a witness the applier's state, and limit the applier to the witness's version."""
+    witness.replicated = applier.state
+    applier.versions = range(witness.__oldest_state_version__, witness.__state_version__ + 1)
+
+
 def observe(
     applier: Applier, witness: InstrumentedState, count_up_to: Callable[[int], int]
 ) -> None:
-    """Report what an applier does to its ``Machine``, and limit it to the witness's version.
+    """Report what an applier does to a ``Machine`` that runs each call.
 
     Arguments:
         witness: The applier's codec, which holds that ``Machine``.
@@ -49,7 +55,5 @@ def observe(
         end_install(installed)
         witness.report_install(count_up_to(installed.seq))
 
-    witness.replicated = applier.state
-    applier.versions = range(witness.__oldest_state_version__, witness.__state_version__ + 1)
     applier.apply_change = observed_change  # type: ignore[method-assign]
     applier.end_install = observed_install  # type: ignore[method-assign]

@@ -53,7 +53,10 @@ class RunChecker:
         self._count = count
         self.calls: dict[tuple[Ballot, int, int], Call] = {}
         """Every call that has run, by its master's ballot, and its sequence and index."""
-        self._committed: list[Call] = []
+        self.erasures: dict[tuple[Ballot, bytes], dict[int, int]] = {}
+        """By its ballot and its writes, the digest after each erasure, given the one before it."""
+        self._records: dict[int, tuple[bytes, int | None]] = {}
+        """The writes of each committed record, and the digest after them, by sequence."""
         self._digest: int | None = None
         """That of the state after the committed calls, if a fork has reported it."""
         self._parts: list[bytes] = []
@@ -67,18 +70,23 @@ class RunChecker:
         """Record a call on a fork. ``is_visible`` is whether it has changed the applied state."""
         if is_visible:
             self._fail("O2", f"readers of {member} see the writes of a call that is not committed")
-        self.calls[ballot, call.context.sequence, call.context.index] = call
+        place = call.context.sequence, call.context.index
+        if self.calls.setdefault((ballot, *place), call) is not call:
+            self._fail("O5", f"{member} ran two calls with the sequence and index {place}")
 
-    def on_written(self, member: str, first: int, writes: Sequence[bytes], digest: int) -> None:
-        """Check the writes that a member has applied after ``first`` changes, and their result."""
-        calls = self._committed[first : first + len(writes)]
-        if len(calls) < len(writes):
-            self._fail("O2", f"{member} applied the writes of a call that is not committed")
-        if [call.writes for call in calls] != list(writes):
-            self._fail("I-15", f"{member} applied other writes than those of change {first + 1}")
-        if calls and digest != calls[-1].digest_after:
-            text = f"after {first + len(writes)} changes differs from the master's fork"
-            self._fail("O1", f"the state of {member} {text}")
+    def on_erasure(self, ballot: Ballot, writes: bytes, before: int, after: int) -> None:
+        """Record an erasure of retired data on a fork, with the digests before and after it."""
+        self.erasures.setdefault((ballot, writes), {})[before] = after
+
+    def on_written(self, member: str, seq: int, writes: Sequence[bytes], digest: int) -> None:
+        """Check the writes that a member has applied for an entry, and the resulting digest."""
+        if seq not in self._records:
+            self._fail("O2", f"{member} applied writes at {seq}, where no record is committed")
+        logged, expected = self._records[seq]
+        if b"".join(writes) != logged:
+            self._fail("O6", f"{member} applied other writes than the record at {seq} has")
+        if expected not in (None, digest):
+            self._fail("O1", f"the state of {member} at {seq} differs from the master's fork")
 
     def check_outside_parts(self, what: str, entry_at: EntryAt, seq: int) -> None:
         """Check that a snapshot, a comparison or a handover does not split a record."""
@@ -158,4 +166,15 @@ class RunChecker:
         if self._digest not in (None, call.digest_before):
             self._fail("O1", f"{place} has run on another state than the earlier changes left")
         self._digest = call.digest_after
-        self._committed.append(call)
+
+    def on_record_end(self, entry: Entry, record: Record) -> None:
+        """Check the erasure that follows the changes of a committed record."""
+        if record.erasure:
+            digests = self.erasures.get((entry.ballot, record.erasure))
+            if digests is None:
+                self._fail("O3", f"the erasure of {entry} has not run in that ballot")
+            if self._digest is not None and self._digest not in digests:
+                self._fail("O1", f"the erasure of {entry} has run on another state than the log's")
+            self._digest = None if self._digest is None else digests[self._digest]
+            self._count("retired data erased")
+        self._records[entry.seq] = b"".join([*record.writes, record.erasure]), self._digest

@@ -127,16 +127,18 @@ class FinalChecks:
             if instrumented is None or machine.is_lost:
                 continue
             content = content_of(instrumented.replicated)
-            cluster.ghost.on_content(machine.id, instrumented.applied, content)
-            copy = machine.id, content, instrumented.state
-            other, known, _ = by_applied.setdefault(instrumented.applied, copy)
-            has_own_data = instrumented.has_cells and not instrumented.applied
-            if known != content and not has_own_data:
-                raise BrokenError(
-                    "I-13",
-                    f"after the same {instrumented.applied} changes the snapshots of {other} and "
-                    f"{machine} differ",
-                )
+            if instrumented.has_cells:
+                cluster.ghost.on_cells(machine.id, instrumented.written_seq, content)
+            else:
+                cluster.ghost.on_content(machine.id, instrumented.applied, content)
+                copy = machine.id, content, instrumented.state
+                other, known, _ = by_applied.setdefault(instrumented.applied, copy)
+                if known != content:
+                    raise BrokenError(
+                        "I-13",
+                        f"after the same {instrumented.applied} changes the snapshots of {other} "
+                        f"and {machine} differ",
+                    )
             if machine.participant is not None and (held := memory_of(machine.participant)):
                 cluster.ghost.on_memory(machine.id, held)
         assert cluster.ghost.replay is not None

@@ -118,6 +118,7 @@ class RestoreScenario:
         old, new = self._old.ghost, self._new.ghost
         *_, jump, last = directory_history(machine.disk, DIRECTORY).entries()
         new.runs.calls.update(old.runs.calls)
+        new.runs.erasures.update(old.runs.erasures)
         added = {jump.seq: jump, last.seq: last}
         for seq in range(1, last_seq + 1):
             entry = added.get(seq) or old.chosen[seq]

@@ -105,8 +105,8 @@ class Edited(Unsteady):
         return super()._new_stamp() // 2
 
 
-class Second(Edited, version=2):
-    """Declares a version, which the master logs once all members have it."""
+class Second(Unsteady, version=2, retired=["edits"]):
+    """Once all members have it, the master logs its version, and erases the retired data."""
 
     def _new_stamp(self) -> int:
         return super()._new_stamp() + self.context.version

@@ -28,6 +28,7 @@ REQUIRED = (
     "repeated request after a fail-over",
     "request of a closed session",
     "restored",
+    "retired data erased",
     "run ended early",
     "run overtaken",
     "snapshot installed",
