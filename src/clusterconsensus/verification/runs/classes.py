@@ -4,7 +4,8 @@ import asyncio
 from dataclasses import dataclass
 from typing import Any
 
-from clusterconsensus import Machine, Refusal, Table, outbox, query, timer
+from clusterconsensus.errors import Refusal
+from clusterconsensus.machine import Machine, Table, outbox, query, timer
 from clusterconsensus.simulation.world.loop import SimulatedLoop
 
 SLOTS = 5
