@@ -7,7 +7,8 @@ from collections import Counter
 
 import pytest
 
-from clusterconsensus.verification.runs.seeds import REQUIRED, SHORT_SECONDS, run_seed
+from clusterconsensus.simulation import draw
+from clusterconsensus.verification.runs.seeds import REQUIRED, run_plan, short_plan
 from tests.support.searches import how_many
 
 pytestmark = [pytest.mark.search, pytest.mark.slow]
@@ -20,7 +21,7 @@ SEEDS = how_many(6, ENOUGH, "RUN_SEEDS")
 def test_seeds_pass_and_reach_every_rare_path(restart_timeout):
     sometimes = Counter()
     for seed in range(SEEDS):
-        result = run_seed(seed, seconds=None if SEEDS >= ENOUGH else SHORT_SECONDS)
+        result = run_plan(draw(seed, workload="own") if SEEDS >= ENOUGH else short_plan(seed))
         restart_timeout(result)
         assert result.violation is None, f"seed {seed}"
         sometimes.update(result.sometimes)

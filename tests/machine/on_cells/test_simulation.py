@@ -60,9 +60,10 @@ def test_nondeterministic_class_passes_with_external_clients_and_a_failover():
 
 @pytest.mark.slow
 def test_recording_describes_runs_and_parts_and_leaves_the_trace_unchanged():
-    recorded = seeds.run_seed(10, ("snapshot-now",), seconds=3.0, recorder=Recorder())
+    plan = seeds.short_plan(1, faults=())
+    recorded = seeds.run_plan(plan, Recorder())
     assert recorded.violation is None
-    assert recorded.trace == seeds.run_seed(10, ("snapshot-now",), seconds=3.0).trace
+    assert recorded.trace == seeds.run_plan(plan).trace
     text = msgspec.json.encode(recorded.recording).decode()
     for words in ("part of a record", "in the preceding parts", "bytes of writes", "their record"):
         assert words in text

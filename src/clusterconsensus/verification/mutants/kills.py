@@ -129,7 +129,7 @@ def _drill(check: Callable[[], object], _: int) -> None:
 
 def _cluster(seed: int, workload: str | None, faults: tuple[str, ...] | None) -> None:
     if workload == runs.NAME:
-        violation = runs.run_seed(seed, faults, seconds=runs.SHORT_SECONDS).violation
+        violation = runs.run_plan(runs.short_plan(seed, faults)).violation
     else:
         violation = seeds.run(plan.draw(seed, workload=workload, faults=faults)).violation
     if violation is not None:

@@ -4,19 +4,18 @@ import sys
 from collections import Counter
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
 from clusterconsensus.machine.cells import switch
 from clusterconsensus.runtime.execution import fork
 from clusterconsensus.settings import KIB
-from clusterconsensus.simulation.faults.plan import draw
+from clusterconsensus.simulation.faults.plan import Plan, draw
 from clusterconsensus.simulation.report.recording import Recorder
 from clusterconsensus.simulation.runner.seeds import Result, run
 from clusterconsensus.verification.runs.workload import ChainWorkload
 
 NAME = "chain"
 """The name of this workload in ``mutants.txt``."""
-
-SHORT_SECONDS = 3.0
-"""The duration of the faults in a run that must be quick."""
 
 REQUIRED = (
     "bulk write",
@@ -37,20 +36,22 @@ REQUIRED = (
 """The keys of ``Result.sometimes`` that a long search must reach."""
 
 
-def run_seed(
-    seed: int,
-    faults: tuple[str, ...] | None = None,
-    *,
-    seconds: float | None = None,
-    recorder: Recorder | None = None,
-) -> Result:
-    """Run one seed, with limits that its small records reach."""
-    plan = draw(seed, seconds=seconds, faults=faults, workload="own")
+def short_plan(seed: int, faults: tuple[str, ...] | None = None) -> Plan:
+    """Return a quick plan in which runs overlap, and parts and snapshots are frequent."""
+    plan = draw(seed, members=3, seconds=2.0, faults=faults, workload="own")
+    settings = replace(
+        plan.settings, max_batch_bytes=2 * KIB, snapshot_entries=20, chunk_bytes=16 * KIB
+    )
+    return replace(plan, clients=3, burst=4, pause_seconds=0.2, settings=settings)
+
+
+def run_plan(plan: Plan, recorder: Recorder | None = None) -> Result:
+    """Run a plan, with limits that its small records reach."""
     with (
         patch.object(switch, "IS_ON", True),
         patch.multiple(fork, BULK_BYTES=4 * KIB, RUN_BYTES=16 * KIB),
     ):
-        return run(plan, workload=ChainWorkload(seed), recorder=recorder)
+        return run(plan, workload=ChainWorkload(plan.seed), recorder=recorder)
 
 
 def main(first: int, count: int = 1) -> int:
@@ -58,7 +59,7 @@ def main(first: int, count: int = 1) -> int:
     sometimes = Counter[str]()
     status = 0
     for seed in range(first, first + count):
-        result = run_seed(seed)
+        result = run_plan(draw(seed, workload="own"))
         sometimes.update(result.sometimes)
         print(f"seed {seed} ({result.real_seconds:.1f} s): {result.violation or 'ok'}", flush=True)
         status |= result.violation is not None
