@@ -62,6 +62,16 @@ def test_transfer_lost_on_all_members_is_detected() -> None:
     assert a_report(verdict).exit_status == 1
 
 
+def test_receipt_that_all_members_have_changed_is_detected() -> None:
+    book = a_book()
+    book.receipts.update({"w0.0.1": "kept", "w0.0.2": "computed again"})
+    assert not check(FATES, [book] * 3, SEED, {"w0.0.1": "kept"}).fault_found
+    verdict = check(FATES, [book] * 3, SEED, {"w0.0.1": "kept", "w0.0.2": "acknowledged"})
+    assert verdict.changed == ("w0.0.2",)
+    assert verdict.members_agree
+    assert (a_report(verdict).changed, a_report(verdict).exit_status) == (1, 1)
+
+
 def test_transfer_applied_twice_is_detected_despite_correct_total() -> None:
     verdict = check(FATES, [a_book(twice="w0.0.3")] * 3, SEED)
     assert verdict.doubled == ("w0.0.3",)

@@ -68,6 +68,8 @@ class Child:
                     self._group.acknowledged.append(
                         (reported["lane"], reported["number"], reported["place"])
                     )
+                if reported.get("stamp"):
+                    self._group.stamps.append((reported["place"], reported["stamp"]))
             elif "ready" in reported:
                 self.ready.set()
             else:
@@ -165,6 +167,8 @@ class Group:
         options: What else each member's transport is made with; see ``Order``.
         listed: Whether the members are given the list of all of them, and so form their cluster by
             themselves.
+        source: The text of a module like ``stamped_history``, if they replicate its class.
+        is_cuttable: Whether they obey the commands ``cut`` and ``heal``.
     """
 
     pause_seconds = 0.02 if IS_FULL else 0.1
@@ -182,6 +186,8 @@ class Group:
         transport: str = "tcp",
         options: Mapping[str, Mapping[str, object]] | None = None,
         listed: bool = False,
+        source: str = "",
+        is_cuttable: bool = False,
     ) -> None:
         self.base = base
         self.listed = listed
@@ -191,6 +197,15 @@ class Group:
         self.names = names
         self.chance = random.Random(seed)
         self.acknowledged: list[tuple[str, int, int]] = []
+        self.stamps: list[tuple[int, str]] = []
+        """The nondeterministic results that were acknowledged, each with its position."""
+        self.stored_stamps: dict[str, dict[int, str]] = {}
+        """By member, the same results as ``histories`` has read them."""
+        self.program = base / "stamped_history.py" if source else None
+        """The source of the class with which members start."""
+        if self.program:
+            self.program.write_text(source)
+        self.is_cuttable = is_cuttable
         self.running: dict[str, Child] = {}
         self._processes = contextlib.AsyncExitStack()
         self._lives: dict[str, int] = dict.fromkeys(names, 0)
@@ -228,6 +243,8 @@ class Group:
             pause_seconds=self.pause_seconds,
             transport=self.transport,
             options=dict(self.options.get(name, {})),
+            program=str(self.program or ""),
+            is_cuttable=self.is_cuttable,
         )
         return await self.spawn(name, "tests.system.cluster_lifecycle.member", order)
 
@@ -318,7 +335,8 @@ class Group:
         histories = []
         for child in children:
             path = self.base / f"{child.name}.history"
-            await child.ask("dump", path=str(path))
+            dumped = await child.ask("dump", path=str(path))
+            self.stored_stamps[child.name] = dict(dumped.get("stamps", ()))
             histories.append(read_history(path))
         return histories
 
@@ -341,14 +359,18 @@ def read_history(path: Path) -> Changes:
 
 
 def check(group: Group, histories: list[Changes]) -> None:
-    """Check that no acknowledged change is lost, misplaced or applied twice, that all members are
-    equal, and that the map's history is linearizable (I-16)."""
+    """Check that no acknowledged change is lost, misplaced or applied twice, that no result has
+    changed, that all members are equal, and that the map's history is linearizable (I-16).
+    """
     history = histories[0]
     assert all(other == history for other in histories)
     assert len(set(history)) == len(history), "a change was applied twice"
     assert group.acknowledged, "nothing was acknowledged"
     for lane, number, place in group.acknowledged:
         assert history[place - 1] == (lane, number), f"change {number} of {lane} is not at {place}"
+    for name, stored in group.stored_stamps.items():
+        for place, stamp in group.stamps:
+            assert stored.get(place) == stamp, f"the result at {place} has changed on member {name}"
     last: dict[str, int] = {}
     for change in history:
         if len(change) == 2:

@@ -10,6 +10,8 @@ This module does not import the simulator, because members import it at each of 
 import asyncio
 import os
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -17,6 +19,7 @@ import msgspec
 
 from clusterconsensus import (
     ConsensusError,
+    Machine,
     Outcome,
     OutcomeUnknownError,
     Participant,
@@ -46,6 +49,14 @@ class Map:
                     self.values[key] = new
                 return swapped
         raise ValueError(f"a map has no {change!r}")
+
+
+def submitter(participant: Participant[Any]) -> Callable[..., Awaitable[Any]]:
+    """Return the function that submits a change: for a class, as a call of its method ``enter``."""
+    state = participant.state
+    if isinstance(state, Machine):
+        return partial(participant.call, type(state).enter)
+    return participant.submit
 
 
 class Call(msgspec.Struct, tag="call"):
@@ -87,6 +98,7 @@ class Clients:
         reads_locally: bool = False,
     ) -> None:
         self._participant = participant
+        self._send = submitter(participant)
         self._name = name
         self._path = path
         self._pause_seconds = pause_seconds
@@ -153,7 +165,7 @@ class Clients:
     async def _submit(self, call: list[Any]) -> Any:
         """Submit, and retry once in the same session if the outcome is unknown."""
         try:
-            return await self._participant.submit(call, timeout=PATIENCE_SECONDS)
+            return await self._send(call, timeout=PATIENCE_SECONDS)
         except SessionExpiredError:
             raise
         except OutcomeUnknownError as error:

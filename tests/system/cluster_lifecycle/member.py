@@ -9,8 +9,10 @@ It exits when its standard input closes, and the kernel kills it when its parent
 """
 
 import asyncio
+import importlib
 import os
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +21,7 @@ import msgspec
 from clusterconsensus import (
     ConsensusError,
     Context,
+    Machine,
     Member,
     NotAppliedError,
     OutcomeUnknownError,
@@ -33,7 +36,8 @@ from clusterconsensus.settings import KIB
 from clusterconsensus.state import Readable
 from clusterconsensus.transport.tls import Tls
 from tests.harness.processes import die_with_parent
-from tests.system.cluster_lifecycle.clients import Clients, Map
+from tests.system.cluster_lifecycle.clients import Clients, Map, submitter
+lazy from tests.participant.helpers import Cuts, CuttableTransport
 
 SETTINGS = Settings(
     heartbeat_seconds=0.04,
@@ -53,6 +57,9 @@ COMPACTING = msgspec.structs.replace(
     scrub_bytes_per_second=16 * 1024 * KIB,
     read_timeout_seconds=20.0,
 )
+
+PART_BYTES = 16 * KIB
+"""The size of the parts of a class's large records."""
 
 AGAIN_SECONDS = 0.02
 """The delay before a change is submitted again."""
@@ -82,6 +89,10 @@ class Order(msgspec.Struct, kw_only=True):
     """The name of its transport."""
     options: dict[str, Any] = {}
     """Additional transport options; ``tls`` is a directory with the three files."""
+    program: str = ""
+    """The file with a class to replicate instead of ``History``; see ``stamped_history``."""
+    is_cuttable: bool = False
+    """Whether the command ``cut`` can make it lose its messages to another member."""
 
 
 class Command(msgspec.Struct, kw_only=True):
@@ -92,6 +103,7 @@ class Command(msgspec.Struct, kw_only=True):
     id: str = ""
     address: str = ""
     path: str = ""
+    seconds: str = ""
 
 
 class History:
@@ -126,6 +138,7 @@ class Writer:
 
     def __init__(self, participant: Participant[History], order: Order) -> None:
         self._participant = participant
+        self._send = submitter(participant)
         self._pause_seconds = order.pause_seconds
         self._lanes = [f"{order.id}.{order.life}.{lane}" for lane in range(order.lanes)]
         self._tasks: list[asyncio.Task[None]] = []
@@ -144,18 +157,19 @@ class Writer:
         number = 0
         while not self._stop:
             number += 1
-            place = await self._submit([lane, number])
-            say(lane=lane, number=number, place=place)
+            result = await self._submit([lane, number])
+            place, stamp = (result, "") if isinstance(result, int) else result
+            say(lane=lane, number=number, place=place, stamp=stamp)
             await asyncio.sleep(self._pause_seconds)
 
-    async def _submit(self, change: list[Any]) -> int:
+    async def _submit(self, change: list[Any]) -> Any:
         """Retry until there is an outcome. Position 0 means that it can no longer be determined."""
         unknown: OutcomeUnknownError | None = None
         while True:
             try:
                 if unknown is None:
-                    return int(await self._participant.submit(change))
-                return int(await self._participant.retry(unknown))
+                    return await self._send(change)
+                return await self._participant.retry(unknown)
             except SessionExpiredError:
                 return 0
             except OutcomeUnknownError as error:
@@ -180,15 +194,26 @@ def transport_of(order: Order) -> Transport:
     return make_transport(order.transport, order.address, **options)
 
 
+def class_in(path: Path) -> type[Machine]:
+    """Import the class ``History`` from a file."""
+    sys.path.append(str(path.parent))
+    return importlib.import_module(path.stem).History
+
+
 async def main(order: Order) -> None:
+    settings = COMPACTING if order.compacts else SETTINGS
+    if order.program:
+        settings = msgspec.structs.replace(settings, max_batch_bytes=PART_BYTES)
+    transport = transport_of(order)
+    cuts = Cuts() if order.is_cuttable else None
     participant = Participant(
         cluster="shop",
         member=Member(order.id, order.address),
         members=order.members,
-        state=History(),
+        state=class_in(Path(order.program))() if order.program else History(),
         directory=order.directory,
-        transport=transport_of(order),
-        settings=COMPACTING if order.compacts else SETTINGS,
+        transport=CuttableTransport(cuts, order.id, transport) if cuts else transport,
+        settings=settings,
     )
     reader = asyncio.StreamReader()
     loop = asyncio.get_running_loop()
@@ -206,18 +231,26 @@ async def main(order: Order) -> None:
         while line := await reader.readline():
             command = msgspec.json.decode(line, type=Command)
             try:
-                found = await obey(command, participant, writer, clients)
+                found = await obey(command, participant, writer, clients, cuts)
             except ConsensusError as error:
                 found = {"error": f"{error.code}: {error}"}
             say(answer=command.number, **found)
 
 
-def dump(path: str, state: History) -> None:
-    Path(path).write_bytes(msgspec.json.encode(state.changes))
+def dump(path: str, state: Any) -> dict[str, object]:
+    """Write the changes to a file, and return the stamps of a class."""
+    is_class = isinstance(state, Machine)
+    changes = [list(each) for each in state.changes.values()] if is_class else state.changes
+    Path(path).write_bytes(msgspec.json.encode(changes))
+    return {"stamps": list(state.stamps.items())} if is_class else {}
 
 
 async def obey(
-    command: Command, participant: Participant[History], writer: Writer, clients: Clients
+    command: Command,
+    participant: Participant[History],
+    writer: Writer,
+    clients: Clients,
+    cuts: Cuts | None,
 ) -> dict[str, object]:
     """Do what a line asks for."""
     if command.do == "found":
@@ -236,6 +269,9 @@ async def obey(
         await participant.transfer_master(command.id or None)
     elif command.do == "forget":
         await participant.submit(["forget"])
+    elif command.do == "enter":
+        submit = submitter(participant)
+        return {"result": await submit([command.id, 1], timeout=float(command.seconds))}
     elif command.do == "ping":
         await participant.ping_master()
     elif command.do == "snapshot":
@@ -246,7 +282,11 @@ async def obey(
     elif command.do == "rest":
         await asyncio.gather(writer.stop(), clients.stop())
     elif command.do == "dump":
-        dump(command.path, participant.state)
+        return await participant.read(partial(dump, command.path), consistency="local")
+    elif command.do == "cut":
+        cuts.cut(participant.member.id, command.id)
+    elif command.do == "heal":
+        cuts.heal()
     elif command.do == "status":
         status = participant.status()
         return {

@@ -20,77 +20,22 @@ from tests.support.patience import PATIENCE, until
 from tests.support.searches import how_many
 from tests.system.cluster_lifecycle.children import Group
 from tests.system.cluster_lifecycle.clients import KEYS
-from tests.system.cluster_lifecycle.kills import SEED, kill_master, kill_one, run
+from tests.system.cluster_lifecycle.kills import (
+    SEED,
+    kill_all,
+    kill_follower,
+    kill_master,
+    kill_two,
+    kill_while_it_starts,
+    run,
+    stop_and_kill,
+    stop_master,
+)
 from tests.system.cluster_lifecycle.operations import with_a_stale_read
 
 pytestmark = pytest.mark.skipif(
     not hasattr(signal, "SIGKILL"), reason="there is no kill -9 on this system"
 )
-
-
-async def kill_follower(group: Group) -> None:
-    master = await group.master()
-    await kill_one(group, group.chance.choice([name for name in group.names if name != master]))
-
-
-async def kill_two(group: Group) -> None:
-    """Kill the majority; nothing can be acknowledged until one of them is back."""
-    names = group.chance.sample(group.names, 2)
-    await group.kill(*names)
-    await group.restart(*names)
-    await group.progress()
-
-
-async def kill_all(group: Group) -> None:
-    await group.kill(*group.names)
-    await group.restart(*group.names)
-    await group.progress()
-
-
-async def kill_while_it_starts(group: Group) -> None:
-    """Kill a member again at any moment of its start."""
-    name = group.chance.choice(group.names)
-    await group.kill(name)
-    starting = asyncio.ensure_future(group.start(name))
-    await asyncio.sleep(group.chance.random() * 0.3)
-    if name in group.running:
-        await group.kill(name)
-    starting.cancel()
-    await asyncio.gather(starting, return_exceptions=True)
-    if name in group.running:
-        await group.kill(name)
-    await group.restart(name)
-    await group.progress()
-
-
-async def stop_master(group: Group) -> None:
-    """Freeze the master, which must be replaced and do no harm when resumed (C-23)."""
-    name = await group.master()
-    others = [other for other in group.names if other != name]
-    stopped = group.running[name]
-    stopped.signal(signal.SIGSTOP)
-    try:
-        assert await group.master(*others) != name
-        await group.progress(*others)
-    finally:
-        stopped.signal(signal.SIGCONT)
-    await group.progress()
-
-
-async def stop_and_kill(group: Group) -> None:
-    """Kill the new master while the old one is frozen."""
-    name = await group.master()
-    others = [other for other in group.names if other != name]
-    stopped = group.running[name]
-    stopped.signal(signal.SIGSTOP)
-    try:
-        new = await group.master(*others)
-        await group.kill(new)
-    finally:
-        stopped.signal(signal.SIGCONT)
-    await group.progress(*(other for other in group.names if other != new))
-    await group.restart(new)
-    await group.progress()
 
 
 DEEDS = [

@@ -16,5 +16,6 @@ def run(options: argparse.Namespace) -> int:
             as_json=options.json,
             dashboard=options.dashboard,
             unsafe_acknowledge_early=options.unsafe_acknowledge_early,
+            is_nondeterministic=options.nondeterministic,
         )
     )

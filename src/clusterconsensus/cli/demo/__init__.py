@@ -5,9 +5,10 @@ or freezes the master, restarts it, and finally compares the members' states wit
 records. The check can fail: a hidden test option makes members acknowledge too early, and it
 detects that.
 
-Reading order: ``bank`` (the state machine), ``plan`` (options and faults), ``protocol`` (requests
-to members), ``child`` (process entry point), ``member``, ``writer``, ``processes``, ``cluster``,
-``supervisor`` (the scenario), ``checker``, ``report``, ``view_model`` and ``view`` (the display).
+Reading order: ``bank`` (the state machine), ``receipts`` (a nondeterministic one), ``plan``
+(options and faults), ``protocol`` (requests to members), ``child`` (process entry point),
+``member``, ``writer``, ``processes``, ``cluster``, ``supervisor`` (the scenario), ``checker``,
+``report``, ``view_model`` and ``view`` (the display).
 """
 
 import asyncio

@@ -44,6 +44,8 @@ class Book(msgspec.Struct):
 
     balances: list[int] = msgspec.field(default_factory=lambda: [OPENING_BALANCE] * ACCOUNTS)
     applied: dict[str, int] = msgspec.field(default_factory=dict)
+    receipts: dict[str, str] = msgspec.field(default_factory=dict)
+    """By transfer id, if the bank issues any."""
 
     @property
     def total(self) -> int:
@@ -60,7 +62,7 @@ class Book(msgspec.Struct):
 
     def copy(self) -> Book:
         """Return an independent copy."""
-        return Book(list(self.balances), dict(self.applied))
+        return Book(list(self.balances), dict(self.applied), dict(self.receipts))
 
 
 def book_of(applied: Iterable[tuple[str, int]], seed: int) -> Book:

@@ -7,6 +7,7 @@ Each member's book is checked for the following:
 * *applied twice*: any transfer, acknowledged or not, is in it more than once;
 * *wrongly refused*: a transfer that was reported as not applied is in it;
 * *made up*: a transfer is in it that no writer ever issued;
+* *changed*: a transfer has another receipt in it than its writer received;
 * the total is what it was at the beginning, and the balances are those that the book's own list of
   transfers leads to;
 * and all books are equal.
@@ -36,6 +37,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     doubled: tuple[str, ...]
     wrongly_refused: tuple[str, ...]
     made_up: tuple[str, ...]
+    changed: tuple[str, ...] | None
+    """None if no writer has received a receipt."""
     total_kept: bool
     balances_right: bool
     members_agree: bool
@@ -48,6 +51,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
             or self.doubled
             or self.wrongly_refused
             or self.made_up
+            or self.changed
             or not (self.total_kept and self.balances_right and self.members_agree)
         )
 
@@ -66,13 +70,19 @@ def outcomes_of(records: Iterable[tuple[TransferOutcome, str]]) -> dict[str, Tra
     return outcomes
 
 
-def check(outcomes: Mapping[str, TransferOutcome], books: Iterable[Book], seed: int) -> Verdict:
+def check(
+    outcomes: Mapping[str, TransferOutcome],
+    books: Iterable[Book],
+    seed: int,
+    receipts: Mapping[str, str] | None = None,
+) -> Verdict:
     """Compare the members' books with the writers' records.
 
     Arguments:
-        fates: The outcome that the writers recorded for each transfer.
+        outcomes: The outcome that the writers recorded for each transfer.
         books: Every state that was read from a member. At least one.
         seed: The seed from which the transfers were derived.
+        receipts: By transfer id, the receipts that the writers recorded.
 
     Raises:
         ValueError: there is no book.
@@ -81,6 +91,7 @@ def check(outcomes: Mapping[str, TransferOutcome], books: Iterable[Book], seed: 
     doubled: set[str] = set()
     wrongly_refused: set[str] = set()
     made_up: set[str] = set()
+    changed: set[str] = set()
     total_kept = balances_right = members_agree = True
     acknowledged = {
         key for key, outcome in outcomes.items() if outcome is TransferOutcome.ACKNOWLEDGED
@@ -100,6 +111,7 @@ def check(outcomes: Mapping[str, TransferOutcome], books: Iterable[Book], seed: 
             key for key in book.applied if outcomes.get(key) is TransferOutcome.REFUSED
         )
         made_up.update(book.applied.keys() - outcomes.keys())
+        changed.update(key for key, _ in (receipts or {}).items() - book.receipts.items())
         total_kept = total_kept and book.total == opening.total
         expected = book_of(book.applied.items(), seed)
         balances_right = balances_right and book.balances == expected.balances
@@ -113,6 +125,7 @@ def check(outcomes: Mapping[str, TransferOutcome], books: Iterable[Book], seed: 
         doubled=tuple(sorted(doubled)),
         wrongly_refused=tuple(sorted(wrongly_refused)),
         made_up=tuple(sorted(made_up)),
+        changed=tuple(sorted(changed - lost)) if receipts else None,
         total_kept=total_kept,
         balances_right=balances_right,
         members_agree=members_agree,

@@ -90,6 +90,7 @@ class Cluster:
         unsafe_acknowledge_early: Whether members acknowledge transfers before they are durable.
         ended: Resolved with a message when a member exits unexpectedly.
         dashboard: Whether members run admin listeners.
+        is_nondeterministic: Whether members replicate the bank that issues receipts.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class Cluster:
         ended: asyncio.Future[str],
         *,
         dashboard: bool = False,
+        is_nondeterministic: bool = False,
     ) -> None:
         ports = free_ports(3 * count, rng)
         dashboards = {
@@ -117,6 +119,7 @@ class Cluster:
                     directory=str(directory / f"member-{name}"),
                     dashboards=self.dashboards,
                     unsafe_acknowledge_early=unsafe_acknowledge_early,
+                    is_nondeterministic=is_nondeterministic,
                 ),
                 directory / f"member-{name}.log",
                 ended,

@@ -10,6 +10,9 @@ import contextlib
 import logging
 import signal
 import sys
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
 
 from clusterconsensus.cli.demo.bank import Bank, Book, Transfer
 from clusterconsensus.cli.demo.plan import MemberArguments
@@ -31,6 +34,7 @@ from clusterconsensus.cli.demo.protocol import (
     decode_request,
     line_of,
 )
+from clusterconsensus.cli.demo.receipts import ReceiptBank
 from clusterconsensus.codec import MsgpackCodec
 from clusterconsensus.consensus.types import Member
 from clusterconsensus.errors import ConsensusError, NotAppliedError, Outcome, OutcomeUnknownError
@@ -108,9 +112,12 @@ class MemberServer:
         early: The deliberate bug, or None for a correct member.
     """
 
-    def __init__(self, participant: Participant[Bank], early: EarlyAcknowledger | None) -> None:
+    def __init__(self, participant: Participant[Any], early: EarlyAcknowledger | None) -> None:
         self._participant = participant
         self._early = early
+        self._submit: Callable[[Transfer], Awaitable[object]] = (early or participant).submit
+        if isinstance(participant.state, ReceiptBank):
+            self._submit = partial(participant.call, ReceiptBank.enter)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve the requests of one connection, one at a time."""
@@ -136,15 +143,14 @@ class MemberServer:
         participant = self._participant
         match request:
             case DoTransfer(transfer=transfer):
-                submitter = participant if self._early is None else self._early
-                await submitter.submit(transfer)
-                return Done()
+                result = await self._submit(transfer)
+                return Done(result if isinstance(result, str) else "")
             case GetStatus(flush=flush):
                 if flush and self._early is not None:
                     self._early.flush()
                 return self._status()
             case GetBook(linearizable=False):
-                return BookResponse(participant.state.book)
+                return BookResponse(await participant.read(_copy_of_book, consistency="local"))
             case GetBook():
                 return BookResponse(await participant.read(_copy_of_book))
             case Bootstrap():
@@ -169,12 +175,12 @@ class MemberServer:
         )
 
 
-def _copy_of_book(bank: Bank) -> Book:
-    return bank.book.copy()
+def _copy_of_book(bank: Bank | ReceiptBank) -> Book:
+    return bank.book.copy() if isinstance(bank, Bank) else bank.book()
 
 
 def _dashboard(
-    participant: Participant[Bank], dashboards: dict[str, str]
+    participant: Participant[Any], dashboards: dict[str, str]
 ) -> contextlib.AbstractAsyncContextManager[object]:
     """Return the admin listener's context manager, or a no-op without ``--dashboard``."""
     if not dashboards:
@@ -185,14 +191,15 @@ def _dashboard(
 async def _run(order: MemberArguments) -> int:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
-    participant = Participant(
+    is_class = order.is_nondeterministic
+    participant: Participant[Any] = Participant(
         cluster=CLUSTER,
         member=Member(id=order.id, address=order.address),
-        state=Bank(),
+        state=ReceiptBank() if is_class else Bank(),
         directory=order.directory,
         transport=TcpTransport(order.address),
         settings=Settings(),
-        codec=MsgpackCodec(change_type=Transfer, result_type=int),
+        codec=None if is_class else MsgpackCodec(change_type=Transfer, result_type=int),
     )
     async with _dashboard(participant, order.dashboards), participant:
         early = EarlyAcknowledger(participant) if order.unsafe_acknowledge_early else None

@@ -21,6 +21,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     as_json: bool = False
     dashboard: bool = False
     unsafe_acknowledge_early: bool = False
+    is_nondeterministic: bool = False
 
 
 class MemberArguments(msgspec.Struct, frozen=True, kw_only=True, tag="member"):
@@ -34,6 +35,8 @@ class MemberArguments(msgspec.Struct, frozen=True, kw_only=True, tag="member"):
     dashboards: dict[str, str]
     """The admin listener address of each member, by id; empty without ``--dashboard``."""
     unsafe_acknowledge_early: bool
+    is_nondeterministic: bool
+    """Whether the state is a ``ReceiptBank``."""
 
 
 class WriterArguments(msgspec.Struct, frozen=True, kw_only=True, tag="writer"):

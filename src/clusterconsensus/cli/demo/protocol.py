@@ -64,6 +64,9 @@ class Response(msgspec.Struct, frozen=True, tag=True):
 class Done(Response, frozen=True, tag="done"):
     """The request was committed."""
 
+    receipt: str = ""
+    """The result of a transfer, if the bank issues receipts."""
+
 
 class Refused(Response, frozen=True, tag="refused"):
     """The request was not applied and never will be."""

@@ -35,6 +35,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     doubled: int
     wrongly_refused: int
     made_up: int
+    changed: int | msgspec.UnsetType = msgspec.UNSET
+    """The number of acknowledged receipts that differ in a state, if the bank issues any."""
     total_kept: bool
     balances_right: bool
     members_agree: bool
@@ -72,6 +74,7 @@ def report_of(
         doubled=len(verdict.doubled),
         wrongly_refused=len(verdict.wrongly_refused),
         made_up=len(verdict.made_up),
+        changed=msgspec.UNSET if verdict.changed is None else len(verdict.changed),
         total_kept=verdict.total_kept,
         balances_right=verdict.balances_right,
         members_agree=verdict.members_agree,

@@ -24,7 +24,13 @@ from clusterconsensus.cli.demo.plan import Fault, FaultKind, Options, WriterArgu
 from clusterconsensus.cli.demo.processes import Child, DemoError
 from clusterconsensus.cli.demo.report import Failover
 from clusterconsensus.cli.demo.view_model import MemberScene, Scene, View
-from clusterconsensus.cli.demo.writer import Lane, OutcomeFile, TransferOutcome, read_journal
+from clusterconsensus.cli.demo.writer import (
+    Lane,
+    OutcomeFile,
+    TransferOutcome,
+    read_journal,
+    read_receipts,
+)
 
 WRITERS = 3
 LANES = 8
@@ -69,6 +75,7 @@ class Supervisor:
             options.unsafe_acknowledge_early,
             self._ended,
             dashboard=options.dashboard,
+            is_nondeterministic=options.is_nondeterministic,
         )
         self._names = [member.id for member in self._cluster.members]
         self._ports = [member.port for member in self._cluster.members]
@@ -172,7 +179,8 @@ class Supervisor:
 
     def _check(self, books: list[Book]) -> Verdict:
         records = itertools.chain.from_iterable(read_journal(path) for path in self._journals())
-        return check(outcomes_of(records), books, self._seed)
+        receipts = dict(itertools.chain.from_iterable(map(read_receipts, self._journals())))
+        return check(outcomes_of(records), books, self._seed, receipts)
 
     def _journals(self) -> Iterator[Path]:
         return self._directory.glob("*.journal")
@@ -263,7 +271,7 @@ class Supervisor:
             transfer = transfer_of(f"{name}.{number}", self._seed)
             outcome = await lane.settle(transfer, stop)
             acknowledged = time.monotonic()
-            self._probe_journal.record(outcome, transfer.id)
+            self._probe_journal.record(outcome, transfer.id, lane.receipt)
             if outcome is TransferOutcome.ACKNOWLEDGED and not finish.done():
                 finish.set_result((acknowledged, self._names[lane.at]))
             if finish.done():

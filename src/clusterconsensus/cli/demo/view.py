@@ -185,6 +185,8 @@ def print_report(report: Report, console: Console) -> None:
         "balances fit the transfers": _yes(report.balances_right),
         "all members equal": _yes(report.members_agree),
     }
+    if isinstance(report.changed, int):
+        findings["receipt changed afterwards"] = _count(report.changed)
     failovers = {
         _fault_name(number, fault): Text(f"{fault.seconds:.3f} s")
         for number, fault in enumerate(report.faults, start=1)

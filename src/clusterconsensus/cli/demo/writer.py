@@ -52,9 +52,9 @@ class OutcomeFile:
     def __init__(self, path: Path) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
-    def record(self, outcome: TransferOutcome, transfer_id: str) -> None:
+    def record(self, outcome: TransferOutcome, transfer_id: str, receipt: str = "") -> None:
         """Append a line and pass it to the operating system."""
-        os.write(self._file, f"{outcome} {transfer_id}\n".encode())
+        os.write(self._file, f"{outcome} {transfer_id} {receipt}".rstrip().encode() + b"\n")
 
     def close(self) -> None:
         os.close(self._file)
@@ -64,8 +64,17 @@ def read_journal(path: Path) -> Iterator[tuple[TransferOutcome, str]]:
     """Yield a journal's records in order."""
     with path.open(encoding="utf-8") as lines:
         for line in lines:
-            outcome, _, transfer_id = line.rstrip("\n").partition(" ")
+            outcome, transfer_id, *_ = line.split()
             yield TransferOutcome(outcome), transfer_id
+
+
+def read_receipts(path: Path) -> Iterator[tuple[str, str]]:
+    """Yield the id and the receipt of each transfer in a journal that has one."""
+    with path.open(encoding="utf-8") as lines:
+        for line in lines:
+            _, transfer_id, *receipt = line.split()
+            if receipt:
+                yield transfer_id, receipt[0]
 
 
 class Lane:
@@ -88,6 +97,8 @@ class Lane:
         self._home = home % len(ports)
         self.at = self._home
         """Index of the member that is used now."""
+        self.receipt = ""
+        """The receipt of the transfer that was settled last, if it has one."""
         self._away_until = 0.0
         self._journal = journal
         self._connection: Connection | None = None
@@ -98,11 +109,13 @@ class Lane:
         while not stop.is_set():
             number += 1
             transfer = transfer_of(f"{self._name}.{number}", self._seed)
-            self._journal.record(await self.settle(transfer, stop), transfer.id)
+            outcome = await self.settle(transfer, stop)
+            self._journal.record(outcome, transfer.id, self.receipt)
         self.hang_up()
 
     async def settle(self, transfer: Transfer, stop: asyncio.Event) -> TransferOutcome:
         """Submit one transfer, retrying while that is safe, and return its outcome."""
+        self.receipt = ""
         while True:
             connection = await self._connect()
             if connection is not None:
@@ -121,6 +134,7 @@ class Lane:
             self._move_on()
             return TransferOutcome.UNKNOWN
         if isinstance(answer, Done):
+            self.receipt = answer.receipt
             return TransferOutcome.ACKNOWLEDGED
         self._move_on()
         return TransferOutcome.REFUSED if isinstance(answer, Refused) else TransferOutcome.UNKNOWN

@@ -58,4 +58,7 @@ def add_to(commands: Commands) -> None:
         "--dashboard", action="store_true", help="serve the admin page on each member"
     )
     # For tests: members break the promise of durability, and the check must notice.
-    parser.add_argument("--unsafe-acknowledge-early", action="store_true", help=argparse.SUPPRESS)
+    variants = parser.add_mutually_exclusive_group()
+    variants.add_argument("--unsafe-acknowledge-early", action="store_true", help=argparse.SUPPRESS)
+    # For tests: the bank is a class with random results, and the check compares those too.
+    variants.add_argument("--nondeterministic", action="store_true", help=argparse.SUPPRESS)
