@@ -92,6 +92,14 @@ def frames_in(snapshot: Readable) -> Iterator[Tree]:
             return
 
 
+def has_cells_header(snapshot: Readable) -> bool:
+    """Return whether the snapshot of any kind of state begins with a frame of this format."""
+    try:
+        return bool(next(frames_in(snapshot))[0] == FORMAT)
+    except SnapshotError:
+        return False
+
+
 def _read(snapshot: Readable, size: int, checksum: bytes) -> bytes:
     data = snapshot.read(size)
     if len(data) != size or _checksum(data) != checksum:
