@@ -5,6 +5,8 @@ from itertools import chain
 from threading import RLock
 from typing import Any, cast
 
+import msgspec
+
 from clusterconsensus.codec import MsgpackCodec, result_encoder
 from clusterconsensus.errors import ReplayError, SettingsError
 from clusterconsensus.machine import base
@@ -25,9 +27,12 @@ from clusterconsensus.machine.cells.stored.snapshots import (
     snapshot_of,
 )
 from clusterconsensus.machine.cells.stored.store import ATTRIBUTES, Store
-from clusterconsensus.machine.cells.stored.trees import unpack
 from clusterconsensus.machine.protection.result_copy import copy_of_result
 from clusterconsensus.state import Codec, Context, Readable
+
+_batches_in = msgspec.msgpack.Decoder(list[memoryview]).decode
+"""It copies nothing. If applying writes took more memory than computing them, a master could log
+a record that no member can ever apply."""
 
 
 class Engine:
@@ -104,7 +109,7 @@ class Engine:
         if writes:
             with self.lock:
                 self._runner = None  # another class may have taken the store over
-                for batch in unpack(writes):
+                for batch in _batches_in(writes):
                     changes = self.replica.decode(batch)
                     self.replica.commit(changes)
                     self._queries.follow(changes)
@@ -114,7 +119,7 @@ class Engine:
         with self.lock:
             copy = self.replica.copy()
         for each in filter(None, writes):
-            for batch in unpack(each):
+            for batch in _batches_in(each):
                 copy.commit(copy.decode(batch))
         copy.build_indexes()  # another class may have taken over, which can discard them
         return copy

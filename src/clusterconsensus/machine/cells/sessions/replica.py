@@ -109,7 +109,7 @@ class Replica:
 
     # -- writes
 
-    def decode(self, batch: bytes) -> Changes:
+    def decode(self, batch: bytes | memoryview) -> Changes:
         """Decode a batch of writes. Nothing changes."""
         return decode_batch(self.store, self.binding.keys, batch)
 

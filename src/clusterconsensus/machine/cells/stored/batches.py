@@ -129,7 +129,7 @@ def _replaced_constants(
     return list(replaced)
 
 
-def decode_batch(store: Store, keys: Keys, batch: bytes) -> Changes:
+def decode_batch(store: Store, keys: Keys, batch: bytes | memoryview) -> Changes:
     """Decode a batch for ``Store.commit``. The store does not change.
 
     Raises:
