@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from clusterconsensus import cli
+from clusterconsensus.admin import Admin
 from clusterconsensus.consensus.types import EntryKind
 from clusterconsensus.settings import KIB
 from clusterconsensus.storage.files import RealFiles
@@ -108,8 +109,9 @@ def test_backup_from_a_running_member_is_restored(tmp_path, transport, names):
             member = held[names[-1]]
             token = await member.call(Depot.rewrite)
             content = await member.read(Depot.content)
-            target = ["--address", member.member.address, "--transport", transport]
-            assert await command("snapshot", "save", file, "--cluster", held.name, *target) == 0
+            address = held.ports.take()
+            async with Admin(member, address=address):
+                assert await command("snapshot", "save", file, "--address", address) == 0
         await check_new_cluster(tmp_path, ["snapshot", "restore", file], content, token)
 
     run(main())

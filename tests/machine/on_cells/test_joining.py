@@ -16,22 +16,20 @@ LARGE = 300
 @pytest.mark.parametrize("transport", ["tcp", "http", "grpc"])
 def test_members_join_from_a_log_with_parts_and_from_a_snapshot(tmp_path, transport):
     async def main():
-        settings = msgspec.structs.replace(IN_PARTS, keep_log_entries=1)
-        async with cluster(tmp_path, settings=settings) as held:
-            founder = await form(held, "a", transport, rows=40)
+        async with cluster(tmp_path, settings=IN_PARTS) as held:
+            founder = await form(held, "abc", transport, rows=40)
+            await held.stop("c")
             await founder.call(Depot.rewrite)
-            from_log = await join(held, "b", transport)
-            for _ in range(2):
-                await from_log.call(Depot.note)
-                await founder.snapshot()
-            from_snapshot = await join(held, "c", transport)
-            await founder.transfer_master("c")
+            late = await start(held, "c", transport)
+            assert await late.read(Depot.content) == await founder.read(Depot.content)
+            assert late.status().first_sequence == 1
+            newcomer = await join(held, "d", transport)
+            await founder.transfer_master("d")
             await founder.call(Depot.rewrite)
             content = await founder.read(Depot.content)
-            assert (len(content[0]), len(content[1])) == (40, 2)
-            for member, installs in ((from_log, 0), (from_snapshot, 1)):
-                assert await member.read(Depot.content) == content
-                assert member.status().snapshots["installed"] == installs
+            assert len(content[0]) == 40
+            assert await newcomer.read(Depot.content) == content
+            assert newcomer.status().first_sequence > 1
 
     run(main())
 
