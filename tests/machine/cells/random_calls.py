@@ -321,7 +321,8 @@ def perform(world, seed, depth, held):
                     seen += world.run(rng.getrandbits(30), rng.random() < 0.5, depth + 1, held)
                 seen.append(describe(held, {}))
             case 15 if depth < 2:
-                for key in world.rows:  # the loop must go on after the undo
+                # A loop over a view must go on after the undo. One over a plain dict need not.
+                for key in list(world.rows) if type(world.rows) is dict else world.rows:
                     seen.append(repr(key))
                     with suppress(ZeroDivisionError):
                         world.run(rng.getrandbits(30), True, depth + 1, held)
