@@ -81,7 +81,7 @@ class ObservedCells:
             self._checker.on_cells(self._member, installed.seq, whole(cells.snapshot()))
 
         applier.end_install = observed_install  # type: ignore[method-assign]
-        cells.fork = observed_fork
+        cells.fork = observed_fork  # type: ignore[method-assign]
         cells.writer = observed_writer  # type: ignore[method-assign]
 
     def _reach(self, seq: int) -> None:
