@@ -40,6 +40,7 @@ from clusterconsensus.simulation.checkers.member_view import (
 )
 from clusterconsensus.simulation.checkers.message_invariants import MessageChecker
 from clusterconsensus.simulation.checkers.rules import Rules, fail
+from clusterconsensus.simulation.checkers.runs import is_between_parts
 
 __all__ = ["BrokenError", "InvariantChecker", "Observed", "Seen", "decode_configuration", "rule_of"]
 
@@ -319,7 +320,7 @@ class InvariantChecker:
     def _on_appended(self, member: Observed, seen: Seen, entries: Sequence[Entry]) -> None:
         """Check the entries that a master appended during a driver iteration."""
         local, master = member.local, member.running.master
-        if seen.held_back and master.holding:
+        if seen.held_back and master.holding and not self._continues_record(member, entries[0]):
             self.fail("E11", f"{member} appended {entries[0]} during a handover")
         if local.settings.lease_reads and entries[-1].kind == EntryKind.CONFIG:
             # Recompute the lease from each member's grant, under the new configuration.
@@ -330,6 +331,14 @@ class InvariantChecker:
                 self.fail(
                     "L2", f"{member} holds a lease that relies on the voters before {entries[-1]}"
                 )
+
+    def _continues_record(self, member: Observed, entry: Entry) -> bool:
+        """Return whether an entry follows the first parts of a record, which must be finished."""
+
+        def entry_at(seq: int) -> Entry | None:
+            return self._entry(member, seq) if seq > member.local.log.base.seq else None
+
+        return is_between_parts(entry_at, entry.seq - 1)
 
     def _check_durable(self, member: Observed, seq: int, ballot: Ballot | None) -> None:
         """Check that the entry a member considers durable really is. Acknowledgements, a master's
