@@ -161,7 +161,7 @@ class Runner:
         assert failed.own_item
         attribute, key = failed.own_item
         with closing(Transaction(self.replica, failed.version, failed.level, Attempts())) as other:
-            del other.open(attribute)[key]
+            del other.outbox(attribute)[key]
             batch = other.batch()
         self._commit(batch)
         return batch

@@ -40,6 +40,9 @@ class Session(Protocol):
     def index(self, definition: Definition) -> IndexedTable:
         """Return an index, which equals the table as the session has it now."""
 
+    def outbox(self, name: str) -> Any:
+        """Like ``open``, but prefer a view to a dict for which all rows would be loaded."""
+
     def note_settled(self, method: str, attribute: str, key: object) -> None:
         """Note that the method of an outbox has removed an item, and will now run its body."""
 

@@ -57,7 +57,7 @@ class OutboxItems:
 
     def _items_of(self, machine: Machine) -> Mapping[object, object]:
         # The attribute is missing for a moment while a thread installs a snapshot.
-        items = getattr(machine, self._attribute, None)
+        items = outboxes.items_of(machine, self._attribute)
         return items if isinstance(items, Mapping) else {}
 
     def count(self) -> int:

@@ -64,7 +64,9 @@ def conversions(replica: Replica, version: int) -> list[str]:
     """Return the attributes that a version sees as tables but are stored whole, or the reverse."""
     tables = replica.declaration.tables_in(version)
     stored = filter(replica.is_stored, replica.declaration.hints)
-    return [name for name in stored if replica.has_rows(name) != (name in tables)]
+    others = replica.declaration.row_dicts - set(tables)  # the next call that uses one converts it
+    differing = (name for name in stored if replica.has_rows(name) != (name in tables))
+    return [name for name in differing if name not in others]
 
 
 def take_over(replica: Replica, version: int) -> Iterator[bytes]:

@@ -240,9 +240,13 @@ class Call(ABC):
             self.own_item = attribute, key
         self.settled.append((attribute, key))
 
+    def outbox(self, name: str) -> Any:
+        """Return the present value of an outbox."""
+        return self._current(name)
+
     def added_again(self) -> set[tuple[str, Any]]:
         """Return those of the ``settled`` keys that their outboxes have again."""
-        return {(name, key) for name, key in self.settled if key in (self.scope.get(name) or ())}
+        return {(name, key) for name, key in self.settled if key in (self.outbox(name) or ())}
 
     # -- lookups
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection
 from copy import copy
 from functools import lru_cache
+from types import FunctionType
 from typing import Any
 
 from clusterconsensus.codec.kinds import MUTABLE_CONTAINERS
@@ -11,6 +12,7 @@ from clusterconsensus.machine.atomic.scopes import add_gates, hide_scopes
 from clusterconsensus.machine.cells.scope import CellScope, Session, storage_of
 from clusterconsensus.machine.cells.values.record_classes import slots_of
 from clusterconsensus.machine.fields import hints_of, types_in
+from clusterconsensus.machine.methods.method import OUTBOX_MARK
 
 _LIBRARY_SLOTS = ("_machine_", "_context")
 
@@ -41,6 +43,11 @@ class Declaration:
         members = {
             name: each for base in reversed(cls.__mro__) for name, each in vars(base).items()
         }
+        functions = (each for each in members.values() if type(each) is FunctionType)
+        marks = filter(None, (getattr(each, OUTBOX_MARK, None) for each in functions))
+        self.row_dicts = {each.attribute for each in marks} - {*self.flat, *self.indexes}
+        """The outboxes with mutable items. Even a plain dict among them has a cell for each row,
+        because recording a result would otherwise load the whole backlog."""
         self._shared = {
             name: (each, copy(each))
             for name, each in members.items()

@@ -101,14 +101,14 @@ class _Query(Read):
         if name not in self._scope:
             if self.machine is None:
                 raise kept_too_long(name)
-            self._scope[name] = self._value(name)
+            value = self._scope[name] = self._value(name)
+            if type(value) in MUTABLE_CONTAINERS:
+                self.sizes.append((value, len(value)))
         return self._scope[name]
 
     def _stored_value(self, name: str) -> Any:
         used = self.used.setdefault(ATTRIBUTES, {})
         value = used[name] = self.cache.section(ATTRIBUTES)[name]
-        if type(value) in MUTABLE_CONTAINERS:
-            self.sizes.append((value, len(value)))
         return value
 
     def _stored_rows(self, name: str) -> StoredRows:

@@ -9,7 +9,12 @@ from clusterconsensus.feature_levels import FEATURE_LEVEL
 from clusterconsensus.machine.cells.indexing.tables import TableIndex
 from clusterconsensus.machine.cells.scope import IndexedTable
 from clusterconsensus.machine.cells.sessions.replica import Replica
-from clusterconsensus.machine.cells.sessions.views import READ_TABLES, StoredRows, read_table
+from clusterconsensus.machine.cells.sessions.views import (
+    READ_TABLES,
+    ReadTable,
+    StoredRows,
+    read_table,
+)
 from clusterconsensus.machine.indexes.definition import Definition
 
 
@@ -49,8 +54,16 @@ class Read(ABC):
             return (
                 self._stored_value(name) if replica.is_stored(name) else replica.initial_value(name)
             )
-        view = read_table(name, self._stored_rows(name), replica.empty_table(name), self._refuse)
+        view = self._view(name)
         return view if name in replica.declaration.tables else view.copy()
+
+    def _view(self, name: str) -> ReadTable:
+        empty = self.replica.empty_table(name)
+        return read_table(name, self._stored_rows(name), empty, self._refuse)
+
+    def outbox(self, name: str) -> Any:
+        """Return an attribute, or a view if it is stored as rows."""
+        return self._view(name) if self.replica.has_rows(name) else self.open(name)
 
     def _refuse(self, name: str) -> NoReturn:
         owner = self.replica.declaration.name

@@ -63,6 +63,10 @@ class Released:
         self.open_all()
         return *index_between_calls(self._replica.machine, definition), None
 
+    def outbox(self, name: str) -> Any:
+        """Return an attribute."""
+        return self.open(name)
+
     def note_settled(self, method: str, attribute: str, key: object) -> NoReturn:
         """Fail, because ``call`` has ended this session before the method of an outbox runs."""
         raise AssertionError(method)

@@ -48,17 +48,34 @@ class Transaction(Call):
         self._replica = replica
         self._store = replica.store
         self.checkout = Checkout(declaration.name, replica.store, replica.source)
+        self._views: dict[str, WorkingTable] = {}
+        """By attribute. Of a plain dict, the application's code gets only a copy."""
 
     def _load(self, name: str) -> Any:
-        replica = self._replica
-        if not replica.has_rows(name):
+        if not self._replica.has_rows(name):
             return self.checkout.load(ATTRIBUTES, name)
+        view = self._view(name)
+        return view if name in self.tables else view.copy()
+
+    def _view(self, name: str) -> WorkingTable:
+        if name in self._views:
+            return self._views[name]
+        replica = self._replica
         try:
             empty = replica.empty_table(name)
         except UnreadableError as error:
             raise self.checkout.refuse(name, str(error)) from None
         view = working_table(name, self, _CheckedOutRows(replica, self.checkout, name), empty)
-        return view if name in self.tables else view.copy()
+        return self._views.setdefault(name, view)
+
+    def outbox(self, name: str) -> Any:
+        """Return an outbox, or the view behind a plain dict that no method has used yet."""
+        is_plain = name in self.declaration.row_dicts and name not in self.tables
+        # An undo would restore the view, but not a copy that the undone method has received.
+        is_unused = name not in self.scope and not self.savepoints
+        if is_plain and is_unused and self._replica.has_rows(name):
+            return self._view(name)
+        return super().outbox(name)
 
     def close(self) -> None:
         """End the session, and give the indexes their entries from before it."""
@@ -66,6 +83,7 @@ class Transaction(Call):
             overlay.take_back()
             if not overlay.is_exact:
                 self._replica.indexes.built.pop(overlay.entries.definition.table, None)
+        self._views.clear()
         super().close()
 
     # -- lookups
@@ -103,6 +121,7 @@ class Transaction(Call):
         """
         replica, checkout = self._replica, self.checkout
         values, views, assigned = self.final_attributes()
+        dicts = self._move_row_dicts(values, views, assigned) if self.declaration.row_dicts else {}
         roots = {name: each.draft.rows for name, each in views.items()} | assigned
         if values:
             roots[ATTRIBUTES] = values
@@ -122,6 +141,9 @@ class Transaction(Call):
                 writes[name] = self._table_writes(
                     name, view, encoded.cells[name], differing.get(name, {})
                 )
+        for name, rows in dicts.items():
+            if id(rows) in encoded.writer.seen:
+                raise TypeError(f"the outbox {name} cannot share its dict: assign a copy")
         for name, rows in assigned.items():
             if id(rows) in encoded.writer.seen:
                 raise shared_table(name)
@@ -136,6 +158,25 @@ class Transaction(Call):
         if not is_rewrite:
             check_nulls(replica, checkout, roots, encoded.writer.nones)
         return encode_batch(self._store, replica.binding.keys, writes, encoded.writer.constants)
+
+    def _move_row_dicts(
+        self, values: dict[str, Any], views: dict[str, WorkingTable], assigned: dict[str, Any]
+    ) -> dict[str, dict[Any, Any]]:
+        """Let ``row_dicts`` be stored as tables. Return those that methods have had as dicts."""
+        dicts = {}
+        for name in sorted(self.declaration.row_dicts.difference(self.tables)):
+            view = self._views.get(name)
+            if name not in values:
+                if view is not None:
+                    views[name] = view
+            elif type(values[name]) is dict:
+                rows = dicts[name] = values.pop(name)
+                if view is not None and rows is self.opened.get(name):
+                    _follow(view, rows)
+                    views[name] = view
+                else:
+                    assigned[name] = rows
+        return dicts
 
     def _differing(
         self, encoded: Encoded, encode_pristine: Callable[[Checkout, Roots], Encoded] | None
@@ -178,6 +219,19 @@ class Transaction(Call):
             old = TableIndex(definitions, stored.items())
         new = TableIndex(definitions, rows.items(), keeps_entries=True)
         enforce_replacement(old, new, rows, self.version)
+
+
+def _follow(view: WorkingTable, rows: dict[Any, Any]) -> None:
+    """Give a view the items of its changed copy, in the same order."""
+    keys = list(rows)
+    kept_count = 0
+    for key in list(view):
+        if kept_count < len(keys) and key is keys[kept_count]:
+            kept_count += 1
+        else:
+            del view[key]
+    view.draft.rows.update(rows.items())
+    view.draft.added.update(dict.fromkeys(keys[kept_count:]))
 
 
 def _without(cells: Cells, others: Cells) -> Cells:
