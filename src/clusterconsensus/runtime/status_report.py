@@ -118,9 +118,16 @@ def report(driver: Driver, identity: Identity, expiring_clients: dict[str, float
         else {},
         expiring_clients=expiring_clients,
         state_class=applier.kind.name if applier.kind.has_typed_calls else "",
-        index_problems={} if applier.ownership is None else index_problems(applier.state),
+        index_problems=_index_problems(driver),
         methods=_methods(driver),
     )
+
+
+def _index_problems(driver: Driver) -> dict[str, str]:
+    applier = driver.parts.applier
+    if applier.cells is not None:
+        return applier.cells.index_problems()
+    return {} if applier.ownership is None else index_problems(applier.state)
 
 
 def _methods(driver: Driver) -> dict[str, MethodStatistics]:

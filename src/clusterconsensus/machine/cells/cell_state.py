@@ -13,6 +13,7 @@ from clusterconsensus.machine.cells.runner import Runner
 from clusterconsensus.machine.cells.scope import session_of
 from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.sessions.state import LiveState
+from clusterconsensus.machine.indexes import catalog
 from clusterconsensus.machine.methods.timer_steps import Steps
 from clusterconsensus.state import Codec, Context, Readable
 
@@ -75,6 +76,12 @@ class CellState:
         if needs_check and (problem := problem_of(replica)):
             raise ReplayError(problem)
         return runner
+
+    def index_problems(self) -> dict[str, str]:
+        """Return ``Status.index_problems``. It reads only counters, so it needs no lock."""
+        tables = list(self.engine.replica.indexes.built.values())
+        found = {name: catalog.problem_of(each) for table in tables for name, each in table.items()}
+        return {name: problem for name, problem in found.items() if problem}
 
     def note_settled(self, attribute: str, key: object, is_added_again: bool) -> None:
         """Pass an item whose result has committed to the listener of its outbox."""

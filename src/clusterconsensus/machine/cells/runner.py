@@ -11,6 +11,7 @@ from clusterconsensus.machine.base import Machine
 from clusterconsensus.machine.cells.deploys.erasure import erase
 from clusterconsensus.machine.cells.deploys.takeover import take_over
 from clusterconsensus.machine.cells.sessions.calls import Attempts
+from clusterconsensus.machine.cells.sessions.costs import Adviser
 from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.sessions.results import detach, without_views
 from clusterconsensus.machine.cells.sessions.transaction import Transaction
@@ -74,6 +75,9 @@ class Runner:
         """The time of all commits by that clock, which other members will need for them too."""
         self.method = ""
         """The method that is running or has run last. It is empty for an invalid call."""
+        self._adviser = Adviser(replica)
+        self.advice = ""
+        """Why the engine's work has made the last call slow, with the remedy, or else ""."""
 
     def execute(self, change: bytes, context: Context, signatures: bytes = b"") -> Execution:
         """Run an encoded call, and commit its writes.
@@ -83,6 +87,7 @@ class Runner:
         if context.version == NEWEST:
             context = with_version(context, self.replica.description.layout.version)
         self.method = ""
+        self.advice = ""
         if conflict := self.replica.binding.conflict:
             return Execution(UnreadableError(conflict), b"")
         batches = self.take_over(context.version or 1)
@@ -113,6 +118,7 @@ class Runner:
                 return None
             try:
                 self._declaration.check_class_variables()
+                self.advice = self._adviser.explain(transaction)
                 is_undone = transaction.is_atomic and isinstance(outcome, Exception)
                 batch = b"" if is_undone else transaction.batch()
                 added_again = transaction.added_again() if transaction.settled else ()

@@ -115,6 +115,7 @@ class Executor:
         assert run is not None
         if run.erasure_failure:
             self._eraser.on_failed(run.erasure_failure)
+        self.slow_calls.note_advice(run.advice)
         ballot = run.request.ballot
         if run.notes:
             self._applier.notes[ballot, run.record.sequence] = run.notes

@@ -41,6 +41,8 @@ class Run:
     notes: Notes = field(default_factory=dict)
     failures: list[tuple[str, bool]] = field(default_factory=list)
     """For each call that was neither invalid nor refused, its method and whether it has failed."""
+    advice: dict[str, str] = field(default_factory=dict)
+    """By method, why the engine's work has made one of its calls slow."""
     has_empty_request: bool = False
     erasure_failure: str = ""
 
@@ -162,6 +164,8 @@ class Fork:
             raise result
         record.writes.append(execution.writes)
         run.size_bytes += len(execution.writes)
+        if self._runner.advice:
+            run.advice[self.method] = self._runner.advice
         if execution.settled or execution.steps:
             self._note_duties(run, group_index, execution)
         self._count(run, None if isinstance(result, bytes) else result)

@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from clusterconsensus.errors import BrokenInvariantError
 from clusterconsensus.runtime.host import Host
@@ -33,6 +33,8 @@ class SlowCalls:
         self._timer: asyncio.TimerHandle | None = None
         self._ended_at: dict[str, float] = {}
         """By method, when its latest slow call ended."""
+        self._advice: dict[str, tuple[float, str]] = {}
+        """By method, when the engine last found a cause for its slowness, and that text."""
 
     @property
     def is_running(self) -> bool:
@@ -107,6 +109,13 @@ class SlowCalls:
                 timeout,
             )
 
+    def note_advice(self, advice: Mapping[str, str]) -> None:
+        """Remember why some methods were slow, and log that once for each."""
+        for method, text in advice.items():
+            if method not in self._advice:
+                self._logger.warning("%s is slow, because %s", self._name(method), text)
+            self._advice[method] = self._host.clock(), text
+
     def slowness(self, method: str) -> str:
         """Return how a running or recent call of a method is slow, with the remedy, or else ""."""
         now = self._host.clock()
@@ -115,6 +124,9 @@ class SlowCalls:
                 f"a call has not returned after {duration(REPORT_SECONDS)}, and holds up all "
                 "others. See 'A call never returns' in the runbook"
             )
+        advised_at, advice = self._advice.get(method, (-math.inf, ""))
+        if now - advised_at < REMEMBERED_SECONDS:
+            return advice
         if now - self._ended_at.get(method, -math.inf) < REMEMBERED_SECONDS:
             return (
                 f"a call held up all others for over {duration(MIN_DELAY_SECONDS)}. Move slow work "

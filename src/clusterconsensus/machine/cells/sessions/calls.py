@@ -67,6 +67,12 @@ class Call(ABC):
     """The attribute and key of the call's item, if it is an outbox's. A ``Refusal`` discards it."""
     load_listeners: tuple[Callable[[str, Any], None], ...] = ()
     """They get the name and the value of each further attribute, before a method does."""
+    rebuilt_index = ""
+    rebuilt_row_count = 0
+    """The last index that a lookup had to build for an assigned table, and the rows of all such."""
+    savepoint_count = 0
+    saved_cost = 0
+    """The work with which the savepoints of those inner calls have begun."""
 
     def __init__(
         self, declaration: Declaration, machine: Any, version: int, level: int, attempts: Attempts
@@ -88,6 +94,8 @@ class Call(ABC):
         self.overlays: dict[tuple[Draft, str], Overlay] = {}
         self.settled: list[tuple[str, Any]] = []
         """The attribute and the key of each item whose result an outbox's method has recorded."""
+        self.rechecks: dict[str, tuple[int, int]] = {}
+        """By index, how many mutable rows all its lookups have checked, and the last one."""
         self.steps: Steps = {}
         """The effects of the timers that the call has run, and has left due."""
 
@@ -187,7 +195,9 @@ class Call(ABC):
         attempts = self._attempts
         number = attempts.count = attempts.count + 1
         if number in attempts.protected:
-            with self.savepoint([*args[1:], *named.values()]):
+            with self.savepoint([*args[1:], *named.values()]) as savepoint:
+                self.savepoint_count += 1
+                self.saved_cost += savepoint.cost
                 return function(*args, **named)
         try:
             return function(*args, **named)
@@ -256,6 +266,8 @@ class Call(ABC):
         is_own_view = type(table) in WORKING_TABLES and table is self.opened.get(definition.table)
         if is_own_view:
             return table, self.overlay(definition, table).entries, table.deletions
+        self.rebuilt_index = definition.name
+        self.rebuilt_row_count += len(table)
         return table, TableIndex([definition], table.items())[definition.name], None
 
     def overlay(self, definition: Definition, view: WorkingTable) -> Overlay:
@@ -273,6 +285,9 @@ class Call(ABC):
         if can_change and draft.stored:
             for key in self._rows_changed_elsewhere(view, definition.table):
                 view.get(key)  # it becomes a working row
+        if can_change:
+            count, _ = self.rechecks.get(definition.name, (0, 0))
+            self.rechecks[definition.name] = count + len(draft.rows), len(draft.rows)
         overlay.refresh()
         return overlay
 

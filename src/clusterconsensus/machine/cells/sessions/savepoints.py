@@ -18,6 +18,7 @@ from clusterconsensus.machine.cells.sessions.declaration import Declaration
 from clusterconsensus.machine.cells.values.record_classes import slots_of
 
 _UNSET = sentinel("_UNSET")
+_OBJECT_COST = 100
 _MANY_PARTS = 32
 
 _slots_of: Callable[[type], dict[str, Any]] = lru_cache(maxsize=1024)(slots_of)
@@ -61,6 +62,11 @@ class Savepoint:
                     pending += parts
                 elif len(parts) >= _MANY_PARTS:
                     self.flat[id(value)] = parts
+
+    @property
+    def cost(self) -> int:
+        """The work of saving so far, in the unit of ``costs``."""
+        return sum(_OBJECT_COST + len(parts) for _, parts in self.saved.values())
 
     def has_changed(self, identity: int) -> bool:
         """Return whether a saved object has other parts now."""
