@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from clusterconsensus import SnapshotError, StateFailedError
+from clusterconsensus.machine.cells.engine import Engine
 from tests.machine.on_cells.depots import IN_PARTS, Depot, form, start
 from tests.participant.helpers import cluster, run
 from tests.support.patience import until
@@ -14,9 +15,13 @@ QUICK = msgspec.structs.replace(IN_PARTS, election_timeout_seconds=0.3)
 """Members compare their cells every five election timeouts."""
 
 
-def corrupt(member, text):
-    """Change the only cell that has some text."""
-    store = member._driver.parts.applier.cells.engine.replica.store
+def engine_of(member):
+    return member._driver.parts.applier.cells.engine
+
+
+def corrupt(owner, text):
+    """Change the only cell of an engine or a fork that has some text."""
+    store = owner.replica.store
     [(cells, key)] = [
         (section.cells, key)
         for section in store.values()
@@ -38,7 +43,7 @@ def test_comparison_repairs_a_corrupt_copy(tmp_path, caplog, is_master, transpor
             contents = [await each.read(Depot.content) for each in members]
             await held.has_master()
             victim = next(each for each in members if each.is_master == is_master)
-            corrupt(victim, note)
+            corrupt(engine_of(victim), note)
             await until(lambda: victim.status().repairs)
             assert "a stored value is corrupt" in victim.status().divergence
             assert [await each.read(Depot.content) for each in members] == contents
@@ -52,18 +57,25 @@ def test_comparison_repairs_a_corrupt_copy(tmp_path, caplog, is_master, transpor
 
 
 @pytest.mark.essential
-def test_master_stops_instead_of_overwriting_a_corrupt_cell(tmp_path, caplog):
+def test_master_stops_instead_of_overwriting_a_corrupt_cell(tmp_path, caplog, monkeypatch):
+    """The cell is in the fork, where no comparison can find it first."""
+    forks = []
+
+    def kept_fork(*arguments, fork=Engine.fork):
+        forks.append(fork(*arguments))
+        return forks[-1]
+
+    monkeypatch.setattr(Engine, "fork", kept_fork)
+
     async def main():
         async with cluster(tmp_path, settings=IN_PARTS) as held:
-            await form(held, "abc")
-            note = await held["a"].call(Depot.note)
-            await held["b"].read(Depot.content)
-            corrupt(held["b"], note)
-            await held["a"].transfer_master("b")
+            master = await form(held, "abc")
+            note = await master.call(Depot.note)
+            corrupt(forks[-1], note)
             later = await held["c"].call(Depot.note)
             with pytest.raises(StateFailedError, match="does not match its checksum"):
-                await held["b"].wait_closed()
-            await start(held, "b")
+                await master.wait_closed()
+            await start(held, "a")
             for member in held.running.values():
                 assert (await member.read(Depot.content))[1] == [note, later]
 
@@ -77,7 +89,7 @@ def test_only_member_saves_no_corrupt_cell_and_recovers_by_a_restart(tmp_path):
         async with cluster(tmp_path, settings=IN_PARTS) as held:
             member = await form(held, "a")
             note = await member.call(Depot.note)
-            corrupt(member, note)
+            corrupt(engine_of(member), note)
             with pytest.raises(SnapshotError, match="restart the only member"):
                 await member.snapshot()
             await held.stop("a")
@@ -93,7 +105,7 @@ def test_follower_is_repaired_when_a_delta_does_not_fit_its_cell(tmp_path, caplo
             master = await form(held, "ab")
             await asyncio.gather(*(master.call(Depot.note) for _ in range(200)))
             _, notes = await held["b"].read(Depot.content)
-            corrupt(held["b"], notes[-1])
+            corrupt(engine_of(held["b"]), notes[-1])
             notes.append(await master.call(Depot.note))
             await until(lambda: held["b"].status().repairs)
             assert (await held["b"].read(Depot.content))[1] == notes
