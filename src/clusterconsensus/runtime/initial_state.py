@@ -17,6 +17,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from io import BytesIO
 from itertools import chain
 from typing import BinaryIO
 
@@ -234,12 +235,12 @@ class InitialState:
         def install() -> None:
             """Keep the file's content, and load it into the state machine. Blocks."""
             self._keep(_chunks_of(source), raise_if_aborted, is_durable=False)
-            # ``_keep`` has put a small state in memory, and a large one in a file.
-            in_memory = data.initial
-            content = in_memory if isinstance(in_memory, bytes) else self._store.load_initial()
             what = f"the snapshot of {data.initial_bytes} bytes"
             try:
-                data.replace_state(content, what)
+                if data.cells is not None and (cells := data.cells.converted(self._open_kept)):
+                    self._discard_kept_state()
+                    self._keep(cells, raise_if_aborted, is_durable=False)
+                data.replace_state(self._open_kept(), what)
             except ReplayError as error:
                 raise InvalidChangeError(
                     f"the state failed to install {what}: {error.__cause__}"
@@ -251,6 +252,11 @@ class InitialState:
         except Exception:
             self._discard_kept_state()
             raise
+
+    def _open_kept(self) -> Readable:
+        """Open what ``_keep`` has put into memory, or into a file."""
+        in_memory = self._data.initial
+        return BytesIO(in_memory) if isinstance(in_memory, bytes) else self._store.load_initial()
 
     def _discard_kept_state(self) -> None:
         self._data.initial = None

@@ -6,11 +6,16 @@ import warnings
 
 import pytest
 
+from clusterconsensus import InvalidChangeError
 from clusterconsensus.machine.cells import forks
 from tests.harness.forks import Fork
 from tests.machine.on_cells.ledger import Ledger, driver_of, ledgers, texts
 from tests.participant.helpers import run
 from tests.support.patience import PATIENCE
+
+
+class Wider(Ledger):
+    note: str = "kept"
 
 
 def test_lookup_skips_deleted_rows_and_is_refused_in_another_thread(tmp_path):
@@ -24,6 +29,26 @@ def test_lookup_skips_deleted_rows_and_is_refused_in_another_thread(tmp_path):
             with pytest.raises(RuntimeError, match="another thread"):
                 await asyncio.to_thread(lambda: member.state.by_text())
             assert await asyncio.to_thread(lambda: len(member.state.rows)) == 2
+
+    run(main())
+
+
+@pytest.mark.parametrize("count", [3, pytest.param(8000, marks=pytest.mark.slow)])
+def test_snapshot_of_a_running_machine_can_found_a_cluster(tmp_path, count):
+    async def main():
+        async with ledgers(tmp_path, "a") as (members, stage):
+            await members["a"].call(Ledger.fill, count)
+            saved = members["a"].state.snapshot()
+            assert await members["a"].read(Ledger.snapshot) == saved
+            founder = await members.start("b", state=Ledger())
+            with pytest.raises(InvalidChangeError, match="failed to install"):
+                await founder.init_master(saved[:-5])
+            with pytest.raises(InvalidChangeError, match="lacks note"):
+                await founder.init_master(Wider().snapshot())
+            await founder.init_master(saved)
+            joined = await members.start("c", state=Ledger())
+            await founder.add_participant(members.member("c"))
+            assert await joined.read(texts) == stage.runs
 
     run(main())
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from clusterconsensus.errors import DivergedError, ReplayError, SettingsError
-from clusterconsensus.machine.base import Machine, attributes_of
+from clusterconsensus.machine.base import Machine, attributes_of, installed_snapshot_of
 from clusterconsensus.machine.cells import forks
 from clusterconsensus.machine.cells.deploys.inspection import misreading_of, problem_of
 from clusterconsensus.machine.cells.engine import Engine
@@ -13,6 +13,7 @@ from clusterconsensus.machine.cells.runner import Runner
 from clusterconsensus.machine.cells.scope import session_of
 from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.sessions.state import LiveState
+from clusterconsensus.machine.cells.stored.snapshots import HEAD_BYTES, is_snapshot_of_cells
 from clusterconsensus.machine.indexes import catalog
 from clusterconsensus.machine.methods.timer_steps import Steps
 from clusterconsensus.state import Codec, Context, Readable
@@ -127,6 +128,27 @@ class CellState:
     def check_new_data(self) -> None:
         """Refuse unsuitable snapshots and writes from now on. A replay may pass through some."""
         self._checks_new_data = True
+
+    def converted(self, load: Callable[[], Readable]) -> Iterator[bytes] | None:
+        """Return the cells for a result of ``Machine.snapshot``; None for a snapshot of cells.
+
+        Only a cluster's founder may do this, because two conversions can give different bytes.
+
+        Raises:
+            ReplayError: the class cannot load or store the data.
+        """
+        if is_snapshot_of_cells(load().read(HEAD_BYTES)):
+            return None
+        machine = self.engine.replica.declaration.new_machine(self.machine)
+        try:
+            machine.install(load())
+            if unknown := ", ".join(installed_snapshot_of(machine).removed):
+                raise TypeError(f"the class lacks {unknown}: declare that, or list it in retired")
+            engine = Engine(machine)
+        except (TypeError, ValueError) as error:
+            raise ReplayError(str(error)) from error
+        engine.runner.take_over(self.__state_version__)
+        return engine.snapshot()
 
     # -- State
 
