@@ -142,6 +142,7 @@ def test_old_master_refuses_an_argument_with_a_field_that_it_lacks(tmp_path, cod
     run(main())
 
 
+@pytest.mark.slow
 def test_call_of_the_largest_size_keeps_its_signature(tmp_path):
     old, new = version(), version(*NEW_FIELD)
     settings = replace(STEADY, max_change_bytes=4096, max_batch_bytes=4096)
@@ -155,6 +156,7 @@ def test_call_of_the_largest_size_keeps_its_signature(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_master_refuses_only_the_calls_of_a_batch_that_it_would_misread(tmp_path):
     def kinds(names):
         return "FEE = 1", f"import enum\nFEE = 1\nKind = enum.IntEnum('Kind', {names!r})"
@@ -176,6 +178,7 @@ def test_master_refuses_only_the_calls_of_a_batch_that_it_would_misread(tmp_path
     run(main())
 
 
+@pytest.mark.slow
 def test_old_member_omits_a_new_field_from_queries_and_results(tmp_path):
     old, new = version(*TABLE), version(*TABLE, *NEW_FIELD)
 
@@ -191,6 +194,7 @@ def test_old_member_omits_a_new_field_from_queries_and_results(tmp_path):
     run(main())
 
 
+@pytest.mark.slow
 def test_client_reads_a_new_member_of_an_enum_from_a_member_that_knows_it(tmp_path):
     def with_kinds(names):
         return version(
@@ -400,6 +404,7 @@ def test_data_is_erased_only_once_all_members_retire_it(tmp_path, monkeypatch, t
 # -- a class that cannot read the data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edit", "remedy"), [(REQUIRED_FIELD, "constant default"), (RENAMED_TOTAL, "keep both")]
 )
@@ -451,6 +456,7 @@ def test_class_that_cannot_read_later_writes_leaves_the_calls_to_another_member(
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_own_data", [False, True])
 def test_only_data_of_a_joining_member_causes_a_warning(tmp_path, caplog, has_own_data):
     old, new = version(), version(*TABLE, *NEW_FIELD)
@@ -468,6 +474,7 @@ def test_only_data_of_a_joining_member_causes_a_warning(tmp_path, caplog, has_ow
     assert ("replaces this member's own" in caplog.text) == has_own_data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [STEADY, LOG_ONLY], ids=["snapshot", "log"])
 @pytest.mark.parametrize("edits", [((), OWN_SNAPSHOT), (OWN_SNAPSHOT, ())], ids=["add", "remove"])
 def test_adding_or_removing_an_own_snapshot_refuses_the_start(tmp_path, settings, edits):
