@@ -38,8 +38,6 @@ class Execution:
     have writes, such as the removal of an outbox's item."""
     settled: Collection[tuple[str, Any]] = ()
     """The attribute and the key of each item that an outbox's method has removed."""
-    takes_over: bool = False
-    """Whether the writes begin with those that prepare the store for this class."""
     added_again: Collection[tuple[str, Any]] = ()
     """Those of the settled keys that have an item again after this call."""
     steps: Steps | None = None
@@ -101,7 +99,6 @@ class Runner:
             failure.__cause__ = error
             execution = Execution(failure, b"")
         execution.writes = _joined([*batches, execution.writes])
-        execution.takes_over = bool(batches)
         return execution
 
     def _attempt(

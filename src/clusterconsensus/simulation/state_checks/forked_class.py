@@ -37,7 +37,7 @@ class ForkedClass:
         self._fork = self._fork or self.cells.fork(self._encode)
         self.encoding_error = None
         execution = self._fork.execute(change, context)
-        self.cells.writer([execution.writes], is_bulk=execution.takes_over)()
+        self.cells.writer([execution.writes], is_bulk=False)()
         return execution
 
     def _encode(self, result: Any) -> bytes:
