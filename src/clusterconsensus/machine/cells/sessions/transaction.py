@@ -170,12 +170,12 @@ class Transaction(Call):
                 if view is not None:
                     views[name] = view
             elif type(values[name]) is dict:
-                rows = dicts[name] = values.pop(name)
-                if view is not None and rows is self.opened.get(name):
-                    _follow(view, rows)
+                dicts[name] = values.pop(name)
+                if view is not None and dicts[name] is self.opened.get(name):
+                    _follow(view, dicts[name])
                     views[name] = view
                 else:
-                    assigned[name] = rows
+                    assigned[name] = dicts[name]
         return dicts
 
     def _differing(
