@@ -162,13 +162,13 @@ def test_follower_reads_no_outbox_until_it_becomes_master(monkeypatch):
     async def scenario(members):
         readers = set()
 
-        def noting(items, machine, items_of=OutboxItems._items_of):
+        def noting(items, query, read=OutboxItems._read):
             readers.add(items)
-            return items_of(items, machine)
+            return read(items, query)
 
         await members.stop("b")
         await members.start("b", Mailer)
-        monkeypatch.setattr(OutboxItems, "_items_of", noting)
+        monkeypatch.setattr(OutboxItems, "_read", noting)
         await members["a"].call(Mailer.write, 2)
         await asyncio.sleep(1)
         assert len(readers) == 1
@@ -230,11 +230,11 @@ def test_attempt_and_status_read_nothing_beside_a_slow_call(tmp_path, monkeypatc
             has_ended.set()
             return "paid"
 
-        def noting(items, machine, items_of=OutboxItems._items_of):
+        def noting(items, query, read=OutboxItems._read):
             reads.append(items.is_busy)
-            return items_of(items, machine)
+            return read(items, query)
 
-        monkeypatch.setattr(OutboxItems, "_items_of", noting)
+        monkeypatch.setattr(OutboxItems, "_read", noting)
         handlers = [OutboxHandler(Mailer.charged, perform)]
         with closing(Ports()) as ports:
             options = {"state": Mailer(), "settings": STEADY, "outbox_handlers": handlers}
