@@ -86,6 +86,7 @@ class ChangeEncoder:
         self._max_bytes = max_bytes
         self._feature_level = feature_level
         self._admit = self._kind.admission()
+        self._screen = self._kind.screen(codec)
         self._shallow_types = hooks_of(state).shallow_changes
         # A hook may have modified a decoded change, and another codec may share it.
         self._may_reuse_decoded = self._admit is None and type(codec) is MsgpackCodec
@@ -133,11 +134,11 @@ class ChangeEncoder:
                 raise InvalidChangeError(
                     f"{what}: {reason_of(error)}: {_shortened(change)}"
                 ) from error
-        if self._kind.has_typed_calls:
+        if self._screen is not None:
             if not (self._may_reuse_decoded and type(decoded) is list):
                 decoded = None  # a large call is held in one decoded form at a time
             room = self._max_bytes if may_attach else 0
-            data = self._kind.screen(self._codec, data, room, decoded)
+            data = self._screen(data, room, decoded)
             if len(data) > self._max_bytes:
                 raise InvalidChangeError(
                     f"{what} has {len(data)} bytes encoded with its defaults; max_change_bytes is "

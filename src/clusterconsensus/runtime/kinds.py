@@ -10,6 +10,7 @@ A ``Machine`` has the second kind until its member starts, and while ``cells.swi
 """
 
 from collections.abc import Callable, Collection
+from functools import partial
 from io import BufferedReader
 from types import FunctionType
 from typing import Any, BinaryIO, cast, override
@@ -93,9 +94,9 @@ class StateKind:
         """Return the check of a decoded change at a feature level, if there is one."""
         return hooks_of(self.given).admit
 
-    def screen(self, codec: Codec, data: bytes, room: int, decoded: Any) -> bytes:
-        """Return what to submit for an encoded change; see ``machine.screen``."""
-        return data
+    def screen(self, codec: Codec) -> Callable[[bytes, int, Any], bytes] | None:
+        """Return the function that completes an encoded call, if any; see ``machine.screen``."""
+        return None
 
     def without_notes(self, change: Any) -> Any:
         """Return a change without the part that ``screen`` can compress; None if it has none."""
@@ -184,8 +185,8 @@ class TypedKind(StateKind):
         return super().admission() or admission_of(self._machine)
 
     @override
-    def screen(self, codec: Codec, data: bytes, room: int, decoded: Any) -> bytes:
-        return screen(self._machine, codec, data, room, decoded)
+    def screen(self, codec: Codec) -> Callable[[bytes, int, Any], bytes] | None:
+        return partial(screen, self._machine, codec)
 
     @override
     def without_notes(self, change: Any) -> Any:

@@ -45,7 +45,8 @@ class Executor:
         self._deliver = deliver
         self._on_unfit = on_unfit
         self.slow_calls = SlowCalls(host)
-        self._due: Execute | None = None
+        self.due: Execute | None = None
+        """The requested run, until it begins."""
         self._fork: Fork | None = None
         self._ballot = ZERO
         """The ballot of the fork."""
@@ -56,7 +57,7 @@ class Executor:
 
     def on_execute(self, effect: Execute) -> None:
         """Keep the requests for ``run_if_due``."""
-        self._due = effect
+        self.due = effect
 
     def on_role_changed(self) -> None:
         """Drop the fork with the role."""
@@ -67,7 +68,7 @@ class Executor:
 
     def stop(self) -> None:
         """Begin no further run, and discard the result of a running one."""
-        self._due = None
+        self.due = None
         self._drop_fork()
 
     def _drop_fork(self) -> None:
@@ -82,13 +83,13 @@ class Executor:
 
         A slow call pauses applying, which a series of them would otherwise do for ever.
         """
-        request = self._due
+        request = self.due
         if request is None or self._thread.is_busy:
             return
         if not self._leads(request.ballot):
-            self._due = None
+            self.due = None
         elif self._applier.applied >= self._local.apply_asked:
-            self._due = None
+            self.due = None
             self._run(request)
 
     def _run(self, request: Execute) -> None:
