@@ -283,7 +283,9 @@ def test_master_that_lacks_a_field_hands_over_instead_of_refusing_a_call(tmp_pat
             await members["a"].transfer_master("b")
             await members["b"].call(new.Shop.put, 1, new.Order(1, currency="USD"))
             await members["a"].read(vars)
-            assert driver_of(members["a"]).replica.local.comes_last
+            local = driver_of(members["a"]).replica.local
+            assert 0 < local.deference_seconds < local.settings.election_timeout_seconds / 2
+            assert not local.avoids_leading  # it may be the only kind that is left
             await members["b"].transfer_master("a")
             assert (await members["b"].call(new.Shop.raise_price, 1)).currency == "USD"
             assert members["b"].is_master
@@ -307,7 +309,7 @@ def test_rollback_keeps_a_new_field_and_delays_no_later_election(tmp_path):
                     await members["c"].call(old.Shop.raise_price, 1)
             for member in members.running.values():
                 await member.read(vars)
-                assert not driver_of(member).replica.local.comes_last
+                assert not driver_of(member).replica.local.deference_seconds
             await members["a"].transfer_master("a")
             await deploy(members, "c", new.Shop())
             await until(lambda: members["c"].is_master)
