@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import weakref
 from unittest.mock import Mock
 
 import pytest
@@ -178,6 +179,19 @@ def test_thread_that_cannot_start_fails_only_its_call(monkeypatch):
             worker.call(lambda: 3, lambda _, error: errors.append(str(error)))
         assert await call(worker, lambda: 4) == 4
         assert errors == ["no thread"]
+        await worker.aclose()
+
+    run(main())
+
+
+def test_idle_worker_does_not_keep_its_last_job() -> None:
+    async def main() -> None:
+        worker, value = ThreadWorker("idle"), {1}
+        kept = weakref.ref(value)
+        await call(worker, value.copy)
+        del value
+        await until(lambda: kept() is None)
+        assert worker._thread is not None
         await worker.aclose()
 
     run(main())

@@ -119,6 +119,7 @@ class ThreadWorker:
             if job is None:
                 return  # ``aclose`` has queued None
             job()
+            del job  # it may hold a copy of the state
 
     async def aclose(self) -> None:
         """Finish the queued calls, and end the thread."""
