@@ -393,6 +393,36 @@ def test_constant_that_a_call_moves_into_an_erased_row_loses_its_retired_field(m
     assert b"secret" not in b"".join(engine.snapshot())
 
 
+def test_typed_dict_that_a_call_moves_into_an_erased_row_loses_its_retired_key(monkeypatch):
+    monkeypatch.setattr("clusterconsensus.machine.cells.deploys.erasure.BATCH_ROWS", 1)
+    attributes = "rows: Table[int, Row] = {}"
+    short = "from typing import TypedDict\nclass Row(TypedDict):\n    a: int\n"
+    members = Members(class_of(attributes, short + "    b: str"), 1)
+    members.run("self.rows.update({n: {'a': n, 'b': 'secret'} for n in range(3)})")
+    engine = members.deploy(class_of(attributes, short, "retired=['Row.b']"))
+    for _ in range(2):
+        members.spread(engine.erase_retired(1, ["Row.b"]))
+    members.run("self.rows[0] = self.rows.pop(2)")
+    members.erase()
+    assert b"secret" not in b"".join(engine.snapshot())
+
+
+@pytest.mark.essential
+def test_rollback_does_not_erase_an_attribute_that_a_later_class_has_added_again():
+    members = Members(class_of("a: int = 0\nnotes: Table[int, str] = {}"), 1)
+    members.run("self.notes[1] = 'old'")
+    retiring = class_of("a: int = 0", options="retired=['notes']")
+    later = class_of("a: int = 0\nb: int = 0\nnotes: Table[int, str] = {}")
+    members.deploy(retiring)
+    members.erase()
+    members.deploy(later)
+    members.run("self.notes[2] = 'new'")
+    members.deploy(retiring)
+    members.erase()
+    members.deploy(later)
+    assert members.run("result = list(self.notes.values())") == ["new"]
+
+
 def enum_of(base, members):
     lines = "".join(f"    {each}\n" for each in members)
     return version(f"from enum import EJECT, IntFlag\nclass Row({base}):\n{lines}")

@@ -17,6 +17,8 @@ from clusterconsensus.machine.cells.stored.store import ATTRIBUTES
 from clusterconsensus.machine.cells.stored.trees import pack
 
 BATCH_ROWS = 1000
+MAX_FURTHER_PASSES = 3
+"""A class that keeps writing a retired key would cause passes without end."""
 
 
 def erase(replica: Replica, version: int) -> Iterator[bytes]:
@@ -27,12 +29,21 @@ def erase(replica: Replica, version: int) -> Iterator[bytes]:
     """
     layout = replica.description.layout
     for name in layout.retired:
-        if name not in layout.attributes and replica.is_stored(name):
+        if not replica.binding.is_declared_since(name) and replica.is_stored(name):
             yield from _erase_attribute(replica, name)
     has_retired_fields = any(each.drops_retired for each in replica.binding.conversions.values())
     for name in layout.attributes:
         if has_retired_fields or name in replica.description.with_typed_dicts:
             yield from _erase_fields(replica, version, name)
+    # A call between two batches can move a ``TypedDict``, with all its keys, to a finished row.
+    for _ in range(MAX_FURTHER_PASSES):
+        is_clean = True
+        for name in sorted(replica.description.with_typed_dicts):
+            for batch in _erase_fields(replica, version, name):
+                is_clean &= not batch
+                yield batch
+        if is_clean:
+            break
     yield catalog_batch(replica, {ERASED_KEY: pack(True)})
 
 

@@ -93,6 +93,11 @@ class Binding:
     def _is_retired(self, number: int, field: str) -> bool:
         return retires(self._description.layout.retired, self._description.classes[number], field)
 
+    def is_declared_since(self, attribute: str) -> bool:
+        """Return whether this class has an attribute, or a later one that was rolled back."""
+        later = [] if self.is_new else self._rivals
+        return any(attribute in each.layout.attributes for each in (self._own, *later))
+
     def _find_conflicts(self) -> dict[int, str]:
         """Return why this class would misread a lineage, for each one that it would."""
         catalog, own = self._catalog, self._own.layout
