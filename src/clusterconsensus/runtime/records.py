@@ -16,6 +16,9 @@ from clusterconsensus.state import SALT, Context
 type Notes = dict[int, list[Callable[[], object]]]
 """By the index of a group, what its master does when the group has committed. It is not logged."""
 
+UNTIMED_BYTES = 64 * 1024
+"""More writes could block the event loop of a member with an index that the master lacks."""
+
 
 class Record(msgspec.Struct, array_like=True, gc=False):
     """The effects of one run."""
@@ -35,6 +38,13 @@ class Record(msgspec.Struct, array_like=True, gc=False):
     """Whether applying the writes could block an event loop."""
     erasure: bytes = b""
     """Writes that follow the others, and belong to no change."""
+    indexes: int = 0
+    """The number of the master's indexes, on which ``is_bulk`` depends."""
+
+    def is_bulk_with(self, indexes: int) -> bool:
+        """Return ``is_bulk`` for a member with some number of indexes."""
+        is_untimed = indexes > self.indexes and sum(map(len, self.writes)) > UNTIMED_BYTES
+        return self.is_bulk or is_untimed
 
 
 encode_record = msgspec.msgpack.Encoder().encode

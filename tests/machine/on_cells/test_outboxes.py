@@ -6,6 +6,7 @@ import logging
 import random
 from contextlib import aclosing, closing
 from dataclasses import dataclass, field
+from typing import Any
 
 import pytest
 
@@ -78,6 +79,18 @@ class TableMailer(Machine):
         self.customer.mails += 1
 
 
+class LooseMailer(Machine, atomic_since=None):
+    unpaid: dict[int, int] = {}  # noqa: RUF012
+    receipt: Any = None
+
+    def write(self) -> None:
+        self.unpaid[0] = 1
+
+    @outbox("unpaid")
+    def charged(self, key: int, cents: int, result: str) -> None:
+        self.receipt = (each for each in result)
+
+
 stages = []
 
 
@@ -111,6 +124,17 @@ def test_item_whose_method_refuses_is_performed_once(caplog):
 
     simulate(scenario, returning("refuse"), kind=Mailer)
     assert not [each for each in warnings(caplog) if "dropped" in each]
+
+
+@pytest.mark.essential
+def test_item_whose_result_cannot_be_stored_is_performed_once_by_one_master():
+    async def scenario(members):
+        await members["a"].call(LooseMailer.write)
+        await asyncio.sleep(20)
+        assert (members.keys(), members.statistics().undone) == ([0], 1)
+        assert driver_of(members["a"]).parts.applier.method_exceptions["charged"] > 3
+
+    simulate(scenario, returning("paid"), names="abc", kind=LooseMailer)
 
 
 @pytest.mark.essential

@@ -14,8 +14,10 @@ from clusterconsensus import (
     ReadFailedError,
     sync,
 )
+from clusterconsensus.monitoring.health import why_not_ready
 from clusterconsensus.runtime import call_thread
 from clusterconsensus.runtime.execution import fork, slow_calls
+from clusterconsensus.runtime.records import UNTIMED_BYTES, Record
 from tests.harness.ports import Ports
 from tests.machine.on_cells.ledger import Ledger, driver_of, held_call, ledgers, stages, texts
 from tests.participant.helpers import Told, error_of, run
@@ -91,12 +93,12 @@ def test_member_whose_old_call_still_runs_does_not_stay_master(tmp_path):
             await until(stage.has_entered.is_set)
             await members["c"].transfer_master("b")
             local = driver_of(members["a"]).replica.local
-            assert local.comes_last
+            assert local.avoids_leading
             await asyncio.gather(members["c"].transfer_master("a"), return_exceptions=True)
             assert await members["c"].call(Ledger.fill, 1) == 1
             assert not members["a"].is_master
             stage.may_leave.set()
-            await until(lambda: not local.comes_last)
+            await until(lambda: not local.avoids_leading)
 
     run(main())
 
@@ -178,6 +180,7 @@ def test_call_that_never_returns_is_named_and_stops_its_member(tmp_path, monkeyp
             await until(lambda: "has not returned" in caplog.text)
             assert "in add_slowly" in caplog.text
             assert "has not returned" in member.status().methods["add_slowly"].slowness
+            assert "its reads wait for add_slowly" in why_not_ready(member.status())
             monkeypatch.setattr(slow_calls, "STOP_SECONDS", 0.0)
             with pytest.raises(BrokenInvariantError, match=r"Ledger\.add_slowly has not returned"):
                 await member.wait_closed()
@@ -215,3 +218,9 @@ def test_step_that_holds_the_interpreter_is_named_with_the_setting(tmp_path, mon
             call.cancel()
 
     run(main())
+
+
+def test_member_with_more_indexes_than_the_master_distrusts_its_timing():
+    small, large = (Record(1, 0.0, 1, writes=[bytes(n)], indexes=1) for n in (9, UNTIMED_BYTES + 1))
+    assert [large.is_bulk_with(count) for count in (0, 1, 2)] == [False, False, True]
+    assert not small.is_bulk_with(2)

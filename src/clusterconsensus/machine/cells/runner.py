@@ -27,6 +27,10 @@ from clusterconsensus.state import NEWEST, NO_DRAWS, Context, rewind, with_versi
 OTHER_VERSION = "the master runs another version of the class, so finish or roll back the deploy"
 
 
+class ErasureError(UnreadableError):
+    """A batch of retired data cannot be erased."""
+
+
 @dataclass(slots=True)
 class Execution:
     """The effects of a call."""
@@ -187,7 +191,7 @@ class Runner:
         Return None if nothing is left, or unless all members retire all of that too.
 
         Raises:
-            UnreadableError: a value has another field that this class lacks, and does not retire.
+            ErasureError: a value cannot be read, or stored again. Nothing has changed.
         """
         is_agreed = set(self.replica.description.layout.retired) <= set(retired_by_all)
         if not is_agreed or self.replica.binding.conflict:
@@ -199,7 +203,10 @@ class Runner:
             return None
         erasure = self._erasure or erase(self.replica, version)
         self._erasure = None  # a generator that has raised cannot continue
-        batch = next(erasure)
+        try:
+            batch = next(erasure)
+        except (TypeError, ValueError, MemoryError) as error:
+            raise ErasureError(str(error) or type(error).__name__) from error
         self._commit(batch)
         self._erasure = erasure
         return _joined([batch])

@@ -503,8 +503,9 @@ class Dispatcher:
                     "the cluster has rejected the call with its result",
                     "has performed %s, and will submit its result again: %s",
                 ) from error
-            was_undone = self._is_atomic() and not refusals.received(error)
-            if was_undone and self._is_pending(progress.key, item):
+            # Any call on cells is undone if its writes cannot be stored.
+            may_undo = self._is_atomic() or self._driver.parts.applier.cells is not None
+            if may_undo and not refusals.received(error) and self._is_pending(progress.key, item):
                 if not progress.is_undone:
                     progress.is_undone = True
                     self._log_exception("has performed and kept", progress, error)

@@ -13,7 +13,7 @@ from clusterconsensus.codec import result_encoder
 from clusterconsensus.consensus.effects import Execute
 from clusterconsensus.consensus.sessions import Request, Session, SignedGroup, decode_requests
 from clusterconsensus.errors import InvalidChangeError, Refusal, StateFailedError
-from clusterconsensus.machine.cells.runner import Execution, Runner
+from clusterconsensus.machine.cells.runner import ErasureError, Execution, Runner
 from clusterconsensus.machine.cells.values.forms import UnreadableError
 from clusterconsensus.runtime.applier import Applier, with_size_limit
 from clusterconsensus.runtime.records import Notes, Record, context_in, encode_record, is_new
@@ -87,6 +87,7 @@ class Fork:
             self._version = applier.version or 1
         sequence = request.seq + self._tokens.sequence_offset
         record = Record(sequence, request.time, self._tokens.first(request.seq, request.level))
+        record.indexes = self._runner.replica.declaration.index_count
         run = Run(request, record)
         self._runner.commit_seconds = 0.0
         binding = self._runner.replica.binding
@@ -111,7 +112,7 @@ class Fork:
         run_isolated = clean_context(self._applier.log_fields).run
         try:
             writes = run_isolated(self._runner.erase_retired, self._version, retired)
-        except (TypeError, ValueError) as error:  # a value cannot be read, or stored again
+        except ErasureError as error:
             run.erasure_failure = str(error)
         else:
             run.record.erasure = writes or b""
@@ -177,13 +178,16 @@ class Fork:
         return outcome
 
     def _count(self, run: Run, error: Exception | None) -> None:
+        assert self._runner is not None
         if method := self.method:
             is_refusal = isinstance(error, Refusal)
             counts = run.record.counts.setdefault(method, [0, 0, 0])
             counts[0] += 1
             counts[1] += is_refusal
             counts[2] += error is not None and not is_refusal
-            if not (is_refusal or isinstance(error, InvalidChangeError | UnreadableError)):
+            is_excused = is_refusal or isinstance(error, InvalidChangeError | UnreadableError)
+            # After a hand-over, the next master would perform an outbox's item again.
+            if not (is_excused or method in self._runner.replica.declaration.outboxes):
                 run.failures.append((method, error is not None))
 
     def _note_duties(self, run: Run, group_index: int, execution: Execution) -> None:

@@ -12,6 +12,7 @@ from clusterconsensus.runtime.monitors.loop_monitor import (
     MIN_DELAY_SECONDS,
     REMEMBERED_SECONDS,
 )
+from clusterconsensus.runtime.status import NOT_RETURNED
 from clusterconsensus.runtime.watchdog import REPORT_SECONDS, application_stack
 
 LOOK_SECONDS = 0.125
@@ -121,8 +122,8 @@ class SlowCalls:
         now = self._host.clock()
         if self._method and self._method() == method and now - self._began_at >= REPORT_SECONDS:
             return (
-                f"a call has not returned after {duration(REPORT_SECONDS)}, and holds up all "
-                "others. See 'A call never returns' in the runbook"
+                f"{NOT_RETURNED} after {duration(REPORT_SECONDS)}, and holds up all others. "
+                "See 'A call never returns' in the runbook"
             )
         advised_at, advice = self._advice.get(method, (-math.inf, ""))
         if now - advised_at < REMEMBERED_SECONDS:

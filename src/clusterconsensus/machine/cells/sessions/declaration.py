@@ -30,6 +30,7 @@ class Declaration:
         self.numbers = {name: hint for name, hint in self.hints.items() if hint in (int, float)}
         self.tables = plan.tables
         self.indexes = plan.indexes
+        self.index_count = sum(map(len, self.indexes.values()))
         self._versions = plan.declaration
         self._last_conversion = max(self._versions.converted.values(), default=0)
         self.flat: Collection[str] = getattr(plan, "flat", ())
@@ -43,9 +44,13 @@ class Declaration:
         members = {
             name: each for base in reversed(cls.__mro__) for name, each in vars(base).items()
         }
-        functions = (each for each in members.values() if type(each) is FunctionType)
-        marks = filter(None, (getattr(each, OUTBOX_MARK, None) for each in functions))
-        self.row_dicts = {each.attribute for each in marks} - {*self.flat, *self.indexes}
+        self.outboxes = {
+            name: mark.attribute
+            for name, each in members.items()
+            if type(each) is FunctionType and (mark := getattr(each, OUTBOX_MARK, None))
+        }
+        """By the name of each outbox's method, its attribute."""
+        self.row_dicts = set(self.outboxes.values()) - {*self.flat, *self.indexes}
         """The outboxes with mutable items. Even a plain dict among them has a cell for each row,
         because recording a result would otherwise load the whole backlog."""
         self._shared = {
