@@ -471,3 +471,22 @@ def test_collections_continue_without_ctypes_or_glibc(ctypes):
         assert not errors and not any(each() for each in garbage) and 2 in generations
     """
     run_alone(scenario, before=f"import sys, types; sys.modules['ctypes'] = {ctypes}")
+
+
+@pytest.mark.essential
+def test_collections_run_between_slow_calls_and_never_beside_one():
+    run_alone("""
+        import threading
+        from clusterconsensus.runtime import call_thread, worker
+
+        call_thread.WAIT_SECONDS = 0
+        thread = call_thread.CallThread(worker.ThreadWorker("calls"), float)
+        may_end, ended = threading.Event(), asyncio.get_running_loop().create_future()
+        thread.run(may_end.wait, lambda *_: ended.set_result(any(each() for each in garbage)))
+        garbage = [weakref.ref(Cycle()) for _ in range(1000)]
+        await tick()
+        assert not generations
+        may_end.set()
+        assert not await ended
+        await thread.aclose()
+    """)

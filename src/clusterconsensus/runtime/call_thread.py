@@ -9,6 +9,7 @@ never interrupted: it may hold any lock of the program.
 import asyncio
 import threading
 from collections.abc import Callable
+from weakref import WeakSet
 
 from clusterconsensus.runtime.worker import Worker
 from clusterconsensus.util.affinity import mark_call_thread
@@ -16,6 +17,16 @@ from clusterconsensus.util.affinity import mark_call_thread
 WAIT_SECONDS = 0.025
 
 type Done[T] = Callable[[T | None, Exception | None], None]
+
+_busy: WeakSet[CallThread] = WeakSet()
+
+
+def defer_if_busy(callback: Callable[[], None]) -> bool:
+    """If this process has a slow job, call back before the next one begins, and return True."""
+    thread = next(iter(_busy), None)
+    if thread is not None:
+        thread.deferred.append(callback)
+    return thread is not None
 
 
 class CallThread:
@@ -40,6 +51,7 @@ class CallThread:
         """The thread of the latest job."""
         self.on_free: Callable[[], None] = lambda: None
         """Is called when a slow job has ended."""
+        self.deferred: list[Callable[[], None]] = []
 
     def run[T](self, job: Callable[[], T], done: Done[T]) -> None:
         """Run a job, and pass its result or its error to ``done``: now, or else in a callback."""
@@ -68,9 +80,14 @@ class CallThread:
             if is_slow:
                 self.is_busy = False
                 self.is_in_vain = False
-                self._wake()
-                self.on_free()
-                done(*ended.pop() if ended else (None, error))  # no thread may have started
+                _busy.discard(self)
+                try:
+                    while self.deferred:
+                        self.deferred.pop()()
+                finally:
+                    self._wake()
+                    self.on_free()
+                    done(*ended.pop() if ended else (None, error))  # no thread may have started
 
         if self._worker is None:
             work()
@@ -81,6 +98,7 @@ class CallThread:
             is_slow = not has_ended.acquire(timeout=WAIT_SECONDS)
         if is_slow:
             self.is_busy = True
+            _busy.add(self)
         else:
             done(*ended.pop())
 

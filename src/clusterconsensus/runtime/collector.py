@@ -24,6 +24,7 @@ from collections.abc import Generator
 from contextlib import suppress
 
 from clusterconsensus.runtime import footprint
+from clusterconsensus.runtime.call_thread import defer_if_busy
 from clusterconsensus.runtime.short_collections import collect_in_steps, collect_young
 from clusterconsensus.util.memory import is_building
 
@@ -88,6 +89,10 @@ class Collector:
 
     def _tick(self) -> None:
         """Measure the memory, do the collection work that is due, and schedule the next tick."""
+        # Among the millions of temporary objects of a large call, a collection would take so long
+        # that the master lost its role before the call could commit.
+        if self._timer is not None and (self._timer.cancelled() or defer_if_busy(self._tick)):
+            return
         bytes_before = self._memory_bytes
         try:
             self._measure()
