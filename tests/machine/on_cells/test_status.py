@@ -61,6 +61,12 @@ class Stock(Machine):
             if not self.by_number(number):
                 self.rows[number] = Row(number)
 
+    def share(self, count: int) -> None:
+        self.rows.update(dict.fromkeys(range(count), Row(0)))
+
+    def touch_shared(self) -> None:
+        self.rows[0].number += 1
+
     def assign(self, count: int) -> None:
         self.rows = {n: Row(n) for n in range(count)}
         for number in range(count):
@@ -69,7 +75,7 @@ class Stock(Machine):
 
 @pytest.fixture
 def _low_limits(monkeypatch):
-    for name in ("SLOW_COST", "LARGE_CELL_BYTES", "SLOW_SAVED_COST", "MANY_ROWS"):
+    for name in ("SLOW_COST", "LARGE_CELL_BYTES", "SLOW_SAVED_COST", "MANY_ROWS", "SLOW_HOLDERS"):
         monkeypatch.setattr(costs, name, getattr(costs, name) // 100)
     monkeypatch.setattr(costs, "SLOW_RECHECKS", 100)
     monkeypatch.setattr(costs, "SLOW_REBUILT_ROWS", 100)
@@ -84,6 +90,8 @@ def _low_limits(monkeypatch):
         (50, ["take_many", 40], ["the attribute plain again", "return its failure"]),
         (0, ["insert", 30], ["index by_number checks", "frozen"]),
         (0, ["assign", 30], ["builds the index by_number", "clear()"]),
+        (200, ["touch_shared"], ["many rows of rows share", "by its key"]),
+        (50, ["touch_shared"], []),
         (50, ["touch_dict"], []),
         (200, ["touch_blob"], []),
         (50, ["take_many", 3], []),
@@ -95,7 +103,7 @@ def test_only_a_costly_call_is_named_with_its_remedy(filled, call, words, caplog
 
     async def scenario(members):
         member = members["a"]
-        await member.call(Stock.fill, filled)
+        await member.call(Stock.share if name == "touch_shared" else Stock.fill, filled)
         await member.call(getattr(Stock, name), *arguments)
         texts = [each.text for each in findings(member.status()) if "is slow" in each.text]
         assert len(texts) == caplog.text.count(f"Stock.{name} is slow") == bool(words)

@@ -131,6 +131,8 @@ class Runner:
             self._commit(batch, version)
         except (Refusal, TypeError) as error:  # only an index raises, before any cell changes
             outcome, is_undone = error, True
+        if self.replica.indexes.holder_counts:
+            self.advice = self._adviser.explain_commit() or self.advice
         if not is_undone:
             settled, steps = transaction.settled, transaction.steps
             return Execution(outcome, batch, settled, added_again=added_again, steps=steps)

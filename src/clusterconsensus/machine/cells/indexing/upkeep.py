@@ -46,6 +46,8 @@ class Indexes:
         self._store = store
         self.source = source
         self.built: dict[str, TableIndex] = {}
+        self.holder_counts: dict[str, int] = {}
+        """By table, the rows that shared a changed record. The reader of this clears it."""
 
     def of(self, table: str) -> TableIndex:
         """Return the indexes of a table."""
@@ -80,6 +82,7 @@ class Indexes:
         ):
             for name, key in self._store.links.reaching(changes.new_cells(OBJECTS)):
                 holders.setdefault(name, []).append(key)
+            self.holder_counts = {n: len(holders[n]) for n in self._definitions if n in holders}
         tables = [
             n
             for n in self._definitions

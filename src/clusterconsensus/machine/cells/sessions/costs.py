@@ -24,6 +24,7 @@ SLOW_RECHECKS = 1_000_000
 """Lookups are slow if they compute the keys of this many working rows again."""
 MANY_ROWS = 1000
 SLOW_REBUILT_ROWS = 50_000
+SLOW_HOLDERS = 10_000
 
 
 class Adviser:
@@ -55,6 +56,18 @@ class Adviser:
             if type(value) not in WORKING_TABLES and self._is_costly(name, value):
                 return (
                     f"it loads and stores the whole attribute {name}. {self._remedy(name, value)}"
+                )
+        return ""
+
+    def explain_commit(self) -> str:
+        """Return the same for the commit of a call."""
+        indexes = self._replica.indexes
+        counts, indexes.holder_counts = indexes.holder_counts, {}
+        for name, count in counts.items():
+            if count > SLOW_HOLDERS:
+                return (
+                    f"it changes a record that many rows of {name} share, so the indexes check "
+                    "them all. Let the rows refer to that record by its key"
                 )
         return ""
 
