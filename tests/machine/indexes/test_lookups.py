@@ -577,6 +577,16 @@ def test_span_keeps_its_entries_while_the_blocks_change():
     assert (list(span), list(span.entries())) == ([1, 3], [b"a", b"c"])
 
 
+@pytest.mark.essential
+def test_copy_of_blocks_and_its_original_change_independently():
+    blocks = Blocks([([b"a", b"c"], [1, 3])])
+    first, second = blocks.copy(), blocks.copy()
+    blocks.add(b"b", 2)
+    first.remove(b"a")
+    found = [[key for _, key in each.items()] for each in (blocks, first, second)]
+    assert found == [[1, 2, 3], [3], [1, 3]]
+
+
 def test_lookup_forgets_a_replacement_that_a_failed_inner_call_had_looked_up():
     class Retrying(Machine):
         values: Table[int, str] = {0: "a"}

@@ -80,7 +80,10 @@ class Span:
 class Blocks:
     """Entries in their order, each with the table key of its row."""
 
-    __slots__ = ("_firsts", "_is_shared", "_keys", "_packed", "_prepare", "_spans", "_unpacked")
+    __slots__ = (
+        *("_firsts", "_has_twin", "_is_shared", "_keys", "_packed", "_prepare", "_spans"),
+        "_unpacked",
+    )
 
     def __init__(self, parts: Iterable[Part] = (), prepare: Prepare = list) -> None:
         """Create the list from parts that follow each other in order."""
@@ -90,6 +93,8 @@ class Blocks:
         self._keys: list[list[Any]] = []
         self._spans: set[weakref.ref[Span]] = set()
         """While a span exists, a block's list of keys is copied before it changes."""
+        self._has_twin = False
+        """Whether it is a copy or has one. They share those lists, so the same rule holds."""
         self._is_shared = False
         """Whether a span may use the present ``_packed`` and ``_keys``."""
         self._unpacked: tuple[bytes, list[bytes]] = b"", []
@@ -105,7 +110,8 @@ class Blocks:
         made = Blocks((), self._prepare)
         made._firsts = self._firsts.copy()
         made._packed = self._packed.copy()
-        made._keys = [self._prepare(keys.copy()) for keys in self._keys]
+        made._keys = self._keys.copy()
+        made._has_twin = self._has_twin = True
         return made
 
     def _entries(self, block: int) -> list[bytes]:
@@ -188,6 +194,7 @@ class Blocks:
         block = (bisect_right(self._firsts, entry) or 1) - 1
         if self._spans:
             self._own_lists()
+        if self._spans or self._has_twin:
             self._keys[block] = self._prepare(self._keys[block].copy())
         packed, entries = self._unpacked
         self._unpacked = b"", []
