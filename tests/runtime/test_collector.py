@@ -474,7 +474,7 @@ def test_collections_continue_without_ctypes_or_glibc(ctypes):
 
 
 @pytest.mark.essential
-def test_collections_run_between_slow_calls_and_never_beside_one():
+def test_only_young_collections_run_beside_a_slow_call():
     run_alone("""
         import threading
         from clusterconsensus.runtime import call_thread, worker
@@ -482,11 +482,13 @@ def test_collections_run_between_slow_calls_and_never_beside_one():
         call_thread.WAIT_SECONDS = 0
         thread = call_thread.CallThread(worker.ThreadWorker("calls"), float)
         may_end, ended = threading.Event(), asyncio.get_running_loop().create_future()
-        thread.run(may_end.wait, lambda *_: ended.set_result(any(each() for each in garbage)))
-        garbage = [weakref.ref(Cycle()) for _ in range(1000)]
-        await tick()
-        assert not generations
+        thread.run(may_end.wait, lambda *_: ended.set_result(running._full_collection))
+        collector.FULL_SECONDS = 0
+        garbage = weakref.ref(Cycle())
+        for _ in range(3):
+            await tick()
+        assert (garbage(), set(generations)) == (None, {0})
         may_end.set()
-        assert not await ended
+        assert await ended  # it has begun before a further call could
         await thread.aclose()
     """)

@@ -22,10 +22,10 @@ _busy: WeakSet[CallThread] = WeakSet()
 
 
 def defer_if_busy(callback: Callable[[], None]) -> bool:
-    """If this process has a slow job, call back before the next one begins, and return True."""
+    """If this process has a slow job, call back once before the next begins, and return True."""
     thread = next(iter(_busy), None)
     if thread is not None:
-        thread.deferred.append(callback)
+        thread.deferred.add(callback)
     return thread is not None
 
 
@@ -51,7 +51,7 @@ class CallThread:
         """The thread of the latest job."""
         self.on_free: Callable[[], None] = lambda: None
         """Is called when a slow job has ended."""
-        self.deferred: list[Callable[[], None]] = []
+        self.deferred: set[Callable[[], None]] = set()
 
     def run[T](self, job: Callable[[], T], done: Done[T]) -> None:
         """Run a job, and pass its result or its error to ``done``: now, or else in a callback."""

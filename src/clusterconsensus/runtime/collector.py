@@ -84,14 +84,22 @@ class Collector:
     def __exit__(self, *_: object) -> None:
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None
             self._full_collection = None
             gc.enable()
 
+    def _tick_now(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._tick()
+
     def _tick(self) -> None:
         """Measure the memory, do the collection work that is due, and schedule the next tick."""
-        # Among the millions of temporary objects of a large call, a collection would take so long
-        # that the master lost its role before the call could commit.
-        if self._timer is not None and (self._timer.cancelled() or defer_if_busy(self._tick)):
+        if defer_if_busy(self._tick_now):
+            # A large call has millions of temporary objects. Any other work on them would take so
+            # long that the master lost its role before the call could commit.
+            self._timer = self._loop.call_later(INTERVAL_SECONDS / 10, self._tick)
+            gc.collect(0)
             return
         bytes_before = self._memory_bytes
         try:

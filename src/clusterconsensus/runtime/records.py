@@ -39,12 +39,12 @@ class Record(msgspec.Struct, array_like=True, gc=False):
     erasure: bytes = b""
     """Writes that follow the others, and belong to no change."""
     indexes: int = 0
-    """The number of the master's indexes, on which ``is_bulk`` depends."""
+    """A checksum of the master's indexes, on which ``is_bulk`` depends."""
 
     def is_bulk_with(self, indexes: int) -> bool:
-        """Return ``is_bulk`` for a member with some number of indexes."""
-        is_untimed = indexes > self.indexes and sum(map(len, self.writes)) > UNTIMED_BYTES
-        return self.is_bulk or is_untimed
+        """Return ``is_bulk`` for a member with some indexes; 0 stands for none."""
+        is_untimed = indexes not in (0, self.indexes)
+        return self.is_bulk or (is_untimed and sum(map(len, self.writes)) > UNTIMED_BYTES)
 
 
 encode_record = msgspec.msgpack.Encoder().encode

@@ -400,10 +400,9 @@ def test_typed_dict_that_a_call_moves_into_an_erased_row_loses_its_retired_key(m
     members = Members(class_of(attributes, short + "    b: str"), 1)
     members.run("self.rows.update({n: {'a': n, 'b': 'secret'} for n in range(3)})")
     engine = members.deploy(class_of(attributes, short, "retired=['Row.b']"))
-    for _ in range(2):
-        members.spread(engine.erase_retired(1, ["Row.b"]))
-    members.run("self.rows[0] = self.rows.pop(2)")
-    members.erase()
+    while (writes := engine.erase_retired(1, ["Row.b"])) is not None:
+        members.spread(writes)
+        members.run("rows = self.rows; rows[0], rows[1], rows[2] = rows[2], rows[0], rows[1]")
     assert b"secret" not in b"".join(engine.snapshot())
 
 
@@ -421,6 +420,22 @@ def test_rollback_does_not_erase_an_attribute_that_a_later_class_has_added_again
     members.erase()
     members.deploy(later)
     assert members.run("result = list(self.notes.values())") == ["new"]
+
+
+def test_rollback_does_not_erase_a_key_that_a_later_class_has_added_again():
+    attributes = "rows: Table[int, Row] = {}"
+    short = "class Row(TypedDict, total=False):\n    a: int\n"
+    members = Members(class_of(attributes, short + "    b: str"), 1)
+    members.run("self.rows[1] = {'b': 'old'}")
+    retiring = class_of(attributes, short, "retired=['Row.b']")
+    later = class_of(attributes + "\nadded: int = 0", short + "    b: str")
+    members.deploy(retiring)
+    members.erase()
+    members.deploy(later)
+    members.run("self.rows[2] = {'b': 'new'}")
+    members.deploy(retiring)
+    members.erase()
+    assert members.run("result = list(self.rows.values())") == [{}, {"b": "new"}]
 
 
 def enum_of(base, members):

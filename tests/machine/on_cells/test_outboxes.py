@@ -88,7 +88,10 @@ class LooseMailer(Machine, atomic_since=None):
 
     @outbox("unpaid")
     def charged(self, key: int, cents: int, result: str) -> None:
-        self.receipt = (each for each in result)
+        if result == "declined":
+            self.unpaid[key] = cents
+            raise ValueError(result)
+        self.receipt = (each for each in result) if result == "unstorable" else result
 
 
 stages = []
@@ -134,7 +137,22 @@ def test_item_whose_result_cannot_be_stored_is_performed_once_by_one_master():
         assert (members.keys(), members.statistics().undone) == ([0], 1)
         assert driver_of(members["a"]).parts.applier.method_exceptions["charged"] > 3
 
-    simulate(scenario, returning("paid"), names="abc", kind=LooseMailer)
+    simulate(scenario, returning("unstorable"), names="abc", kind=LooseMailer)
+
+
+@pytest.mark.essential
+def test_item_that_a_failed_call_has_added_again_is_performed_again():
+    results = ["paid", "declined"]
+
+    async def perform(key, item):
+        return results.pop()
+
+    async def scenario(members):
+        await members["a"].call(LooseMailer.write)
+        await asyncio.sleep(20)
+        assert (members["a"].state.unpaid, members["a"].state.receipt) == ({}, "paid")
+
+    simulate(scenario, perform, kind=LooseMailer)
 
 
 @pytest.mark.essential

@@ -220,7 +220,7 @@ def test_step_that_holds_the_interpreter_is_named_with_the_setting(tmp_path, mon
     run(main())
 
 
-def test_member_with_more_indexes_than_the_master_distrusts_its_timing():
+def test_member_with_other_indexes_than_the_master_distrusts_its_timing():
     small, large = (Record(1, 0.0, 1, writes=[bytes(n)], indexes=1) for n in (9, UNTIMED_BYTES + 1))
-    assert [large.is_bulk_with(count) for count in (0, 1, 2)] == [False, False, True]
+    assert [large.is_bulk_with(checksum) for checksum in (0, 1, 2)] == [False, False, True]
     assert not small.is_bulk_with(2)

@@ -127,6 +127,7 @@ class Runner:
                 raise
             except Exception as error:
                 return Execution(error, b"")
+        self.replica.indexes.holder_counts.clear()
         try:
             self._commit(batch, version)
         except (Refusal, TypeError) as error:  # only an index raises, before any cell changes

@@ -504,7 +504,8 @@ class Dispatcher:
                     "has performed %s, and will submit its result again: %s",
                 ) from error
             # Any call on cells is undone if its writes cannot be stored.
-            may_undo = self._is_atomic() or self._driver.parts.applier.cells is not None
+            has_cells = self._driver.parts.applier.cells is not None
+            may_undo = self._is_atomic() or (has_cells and not progress.has_method_run)
             if may_undo and not refusals.received(error) and self._is_pending(progress.key, item):
                 if not progress.is_undone:
                     progress.is_undone = True

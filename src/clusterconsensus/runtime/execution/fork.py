@@ -87,7 +87,7 @@ class Fork:
             self._version = applier.version or 1
         sequence = request.seq + self._tokens.sequence_offset
         record = Record(sequence, request.time, self._tokens.first(request.seq, request.level))
-        record.indexes = self._runner.replica.declaration.index_count
+        record.indexes = self._runner.replica.declaration.index_checksum
         run = Run(request, record)
         self._runner.commit_seconds = 0.0
         binding = self._runner.replica.binding

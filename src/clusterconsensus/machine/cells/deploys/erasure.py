@@ -6,10 +6,7 @@ from itertools import batched, islice
 from typing import Any
 
 from clusterconsensus.machine.cells.deploys.takeover import catalog_batch, rewrite
-from clusterconsensus.machine.cells.layouts.binding import retires
 from clusterconsensus.machine.cells.layouts.catalog import ERASED_KEY
-from clusterconsensus.machine.cells.layouts.conformity import typed_dicts_in
-from clusterconsensus.machine.cells.layouts.layout import VALUE
 from clusterconsensus.machine.cells.sessions.replica import Replica
 from clusterconsensus.machine.cells.sessions.transaction import Transaction
 from clusterconsensus.machine.cells.stored.batches import SectionWrites, encode_batch
@@ -17,8 +14,6 @@ from clusterconsensus.machine.cells.stored.store import ATTRIBUTES
 from clusterconsensus.machine.cells.stored.trees import pack
 
 BATCH_ROWS = 1000
-MAX_FURTHER_PASSES = 3
-"""A class that keeps writing a retired key would cause passes without end."""
 
 
 def erase(replica: Replica, version: int) -> Iterator[bytes]:
@@ -28,6 +23,7 @@ def erase(replica: Replica, version: int) -> Iterator[bytes]:
         UnreadableError: a value has another field that this class lacks, and does not retire.
     """
     layout = replica.description.layout
+    replica.is_erasing = True
     for name in layout.retired:
         if not replica.binding.is_declared_since(name) and replica.is_stored(name):
             yield from _erase_attribute(replica, name)
@@ -35,15 +31,7 @@ def erase(replica: Replica, version: int) -> Iterator[bytes]:
     for name in layout.attributes:
         if has_retired_fields or name in replica.description.with_typed_dicts:
             yield from _erase_fields(replica, version, name)
-    # A call between two batches can move a ``TypedDict``, with all its keys, to a finished row.
-    for _ in range(MAX_FURTHER_PASSES):
-        is_clean = True
-        for name in sorted(replica.description.with_typed_dicts):
-            for batch in _erase_fields(replica, version, name):
-                is_clean &= not batch
-                yield batch
-        if is_clean:
-            break
+    replica.is_erasing = False
     yield catalog_batch(replica, {ERASED_KEY: pack(True)})
 
 
@@ -56,18 +44,17 @@ def _erase_attribute(replica: Replica, name: str) -> Iterator[bytes]:
 
 
 def _erase_fields(replica: Replica, version: int, name: str) -> Iterator[bytes]:
-    """Store an attribute again. Decoding leaves the retired fields out."""
-    description, rows = replica.description, replica.store[name]
+    """Load an attribute and store it again, which leaves the retired fields out."""
+    rows = replica.store[name]
 
     def use_whole(transaction: Transaction) -> None:
         value = transaction.open(name)
-        value = transaction.scope[name] = value.copy() if replica.has_rows(name) else value
-        _delete_retired_keys(replica, [value], description.layout.attributes[name])
+        transaction.scope[name] = value.copy() if replica.has_rows(name) else value
 
     def use_rows(keys: Sequence[Any], transaction: Transaction) -> None:
         table = transaction.open(name)
-        found = [table[key] for key in keys if key in table]
-        _delete_retired_keys(replica, found, description.row_place(name, VALUE))
+        for key in keys:
+            table.get(key)
 
     key_tree = replica.binding.keys.key_tree
     replica.check_keys(name)
@@ -78,14 +65,3 @@ def _erase_fields(replica: Replica, version: int, name: str) -> Iterator[bytes]:
         return
     for keys in batched(list(rows.cells), BATCH_ROWS, strict=False):
         yield rewrite(replica, version, partial(use_rows, keys))
-
-
-def _delete_retired_keys(replica: Replica, values: list[Any], place: int) -> None:
-    """Delete those of each ``TypedDict``, which decoding keeps."""
-    description = replica.description
-    seen: dict[tuple[int, int], Any] = {}
-    for value in values if replica.description.with_typed_dicts else ():
-        for typed, fields, cls in typed_dicts_in(description, value, place, seen):
-            for key in [each for each in typed if each not in fields and type(each) is str]:
-                if retires(description.layout.retired, cls, key):
-                    del typed[key]

@@ -47,7 +47,7 @@ class Indexes:
         self.source = source
         self.built: dict[str, TableIndex] = {}
         self.holder_counts: dict[str, int] = {}
-        """By table, the rows that shared a changed record. The reader of this clears it."""
+        """By table, how many rows shared the records that a batch has changed last."""
 
     def of(self, table: str) -> TableIndex:
         """Return the indexes of a table."""

@@ -13,6 +13,7 @@ from clusterconsensus.machine.cells.layouts.conversions import (
     unreadable_form,
 )
 from clusterconsensus.machine.cells.layouts.description import Description
+from clusterconsensus.machine.cells.layouts.layout import TYPED_DICT
 from clusterconsensus.machine.cells.layouts.matching import (
     add_layout,
     codes_that_differ,
@@ -65,6 +66,7 @@ class Binding:
         number = len(layouts) if self.is_new else layouts.index(layout)
         self._rivals = catalog.layouts[catalog.latest if self.is_new else number + 1 :]
         """The layouts that may have written values which this class has never been checked for."""
+        self._later = layouts[number + 1 :]
         if self.is_new:
             add_layout(catalog, layout, self._is_retired)
         self._own = own = catalog.layouts[number]
@@ -95,8 +97,12 @@ class Binding:
 
     def is_declared_since(self, attribute: str) -> bool:
         """Return whether this class has an attribute, or a later one that was rolled back."""
-        later = [] if self.is_new else self._rivals
-        return any(attribute in each.layout.attributes for each in (self._own, *later))
+        return any(attribute in each.attributes for each in (self._own.layout, *self._later))
+
+    def has_later_keys(self, keys: set[str]) -> bool:
+        """Return whether a later class has a ``TypedDict`` with all these keys."""
+        options = (each for layout in self._later for place in layout.places for each in place)
+        return any(each.name == TYPED_DICT and keys <= each.parts.keys() for each in options)
 
     def _find_conflicts(self) -> dict[int, str]:
         """Return why this class would misread a lineage, for each one that it would."""

@@ -61,9 +61,7 @@ class Adviser:
 
     def explain_commit(self) -> str:
         """Return the same for the commit of a call."""
-        indexes = self._replica.indexes
-        counts, indexes.holder_counts = indexes.holder_counts, {}
-        for name, count in counts.items():
+        for name, count in self._replica.indexes.holder_counts.items():
             if count > SLOW_HOLDERS:
                 return (
                     f"it changes a record that many rows of {name} share, so the indexes check "

@@ -13,6 +13,7 @@ from clusterconsensus.machine.cells.scope import CellScope, Session, storage_of
 from clusterconsensus.machine.cells.values.record_classes import slots_of
 from clusterconsensus.machine.fields import hints_of, types_in
 from clusterconsensus.machine.methods.method import OUTBOX_MARK
+from clusterconsensus.util.checksum import crc32
 
 _LIBRARY_SLOTS = ("_machine_", "_context")
 
@@ -30,7 +31,9 @@ class Declaration:
         self.numbers = {name: hint for name, hint in self.hints.items() if hint in (int, float)}
         self.tables = plan.tables
         self.indexes = plan.indexes
-        self.index_count = sum(map(len, self.indexes.values()))
+        names = (f"{table}.{each.name}" for table in self.indexes for each in self.indexes[table])
+        self.index_checksum = crc32(" ".join(sorted(names)).encode())
+        """Identifies the indexes; 0 for none."""
         self._versions = plan.declaration
         self._last_conversion = max(self._versions.converted.values(), default=0)
         self.flat: Collection[str] = getattr(plan, "flat", ())

@@ -4,7 +4,7 @@ None has no identity, so a copy cannot be told from a new one. It counts as a co
 loaded a forbidden None from a field of the same name.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from clusterconsensus.machine.cells.layouts.conformity import typed_dicts_in
@@ -57,20 +57,24 @@ def nones_outside_records(
     for name, value in roots[ATTRIBUTES].items() if ATTRIBUTES in roots else ():
         if value is None and not (description.allows_none(places[name]) or initial[name] is None):
             found[name] = owner
+    for typed, fields, cls in typed_dicts_among(description, roots):
+        nulls = (each for each in fields if typed.get(each, ...) is None)
+        found |= {each: cls.__name__ for each in nulls if not description.allows_none(fields[each])}
+    return found
+
+
+def typed_dicts_among(
+    description: Description, roots: Roots
+) -> Iterator[tuple[dict[str, Any], Mapping[str, int], Any]]:
+    """Yield the results of ``typed_dicts_in`` for all roots."""
+    places = description.layout.attributes
     seen: dict[tuple[int, int], Any] = {}
     for section, values in roots.items() if description.with_typed_dicts else ():
         for key, value in values.items():
             if (name := attribute_of(section, key)) not in description.with_typed_dicts:
                 continue
             place = places[name] if section == ATTRIBUTES else description.row_place(name, VALUE)
-            for typed, fields, cls in typed_dicts_in(description, value, place, seen):
-                nulls = (each for each in fields if typed.get(each, ...) is None)
-                found |= {
-                    each: cls.__name__
-                    for each in nulls
-                    if not description.allows_none(fields[each])
-                }
-    return found
+            yield from typed_dicts_in(description, value, place, seen)
 
 
 def _holder(replica: Replica, checkout: Checkout, roots: Roots, field: str) -> str:

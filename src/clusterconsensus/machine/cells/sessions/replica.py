@@ -48,6 +48,8 @@ class Replica:
         self.machine = machine
         self.initial = initial
         self.store = store
+        self.is_erasing = False
+        """Whether an erasure has begun on this copy, and has not ended."""
         self._bind()
         self.indexes = Indexes(declaration.indexes, store, self.source)
 

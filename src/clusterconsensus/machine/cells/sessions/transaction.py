@@ -11,6 +11,7 @@ from clusterconsensus.machine.cells.sessions.calls import Attempts, Call, shared
 from clusterconsensus.machine.cells.sessions.checkout import Cells, Checkout, Encoded, Roots
 from clusterconsensus.machine.cells.sessions.nulls import check_nulls
 from clusterconsensus.machine.cells.sessions.replica import Replica
+from clusterconsensus.machine.cells.sessions.retired_keys import delete_retired_keys
 from clusterconsensus.machine.cells.sessions.views import WorkingTable, working_table
 from clusterconsensus.machine.cells.stored.batches import SectionWrites, encode_batch
 from clusterconsensus.machine.cells.stored.store import ATTRIBUTES, OBJECTS
@@ -125,6 +126,8 @@ class Transaction(Call):
         roots = {name: each.draft.rows for name, each in views.items()} | assigned
         if values:
             roots[ATTRIBUTES] = values
+        if replica.is_erasing:  # also in a call, which could move a key into an erased row
+            delete_retired_keys(replica, roots)
         # A constant could carry a retired field into a row that is erased already.
         is_afresh = is_rewrite or (checkout.reader.is_converted and not replica.is_erased)
         encode = partial(Checkout.encode, reuses_constants=not is_afresh)
