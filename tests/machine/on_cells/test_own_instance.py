@@ -7,7 +7,7 @@ import warnings
 import pytest
 
 from clusterconsensus import InvalidChangeError
-from clusterconsensus.machine.cells import forks
+from clusterconsensus.runtime import inherited_engines
 from tests.harness.forks import Fork
 from tests.machine.on_cells.ledger import Ledger, driver_of, ledgers, texts
 from tests.participant.helpers import run
@@ -74,8 +74,10 @@ def test_fork_waits_for_a_reader_and_its_child_owns_the_data(tmp_path, monkeypat
             holder = threading.Thread(target=hold, args=(lock,))
             holder.start()
             assert has_lock.wait(PATIENCE)
-            engines = forks.running.copy()
-            monkeypatch.setattr(forks.running, "copy", lambda: is_forking.set() or engines)
+            engines = inherited_engines.running.copy()
+            monkeypatch.setattr(
+                inherited_engines.running, "copy", lambda: is_forking.set() or engines
+            )
             with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
                 child = Fork(lambda: in_child(member.state, text))
             with child:

@@ -7,7 +7,7 @@ changes the cells, which needs neither the method nor its class. So all members 
 
 The layers, from the top; each imports only from those below:
 
-* ``cell_state`` is an engine as a running member uses it; ``forks`` has it after ``os.fork``.
+* ``cell_state`` is an engine as a running member uses it.
 * ``engine`` is one member's state, which only ``Engine.apply`` changes.
 * ``runner`` runs calls, on a master's fork of that state. Begin with ``Runner.execute``.
 * ``deploys`` checks, takes over and cleans up the data of other versions of the class.

@@ -6,7 +6,6 @@ from typing import Any, NoReturn
 
 from clusterconsensus.errors import DivergedError, ReplayError, SettingsError
 from clusterconsensus.machine.base import Machine, attributes_of, installed_snapshot_of
-from clusterconsensus.machine.cells import forks
 from clusterconsensus.machine.cells.deploys.inspection import misreading_of, problem_of
 from clusterconsensus.machine.cells.engine import Engine
 from clusterconsensus.machine.cells.runner import Runner
@@ -58,11 +57,9 @@ class CellState:
         """By outbox, a function that gets each settled key, and whether its call added it again."""
         self.latest_steps: Steps = {}
         """Like those listeners, it gets only this member's own runs, when they have committed."""
-        forks.running.add(engine)
 
     def release(self) -> None:
         """Return the machine to the application, with the present data."""
-        forks.running.discard(self.engine)
         self.engine.release()
 
     def fork(self, encode_result: Callable[[Any], bytes]) -> Runner:

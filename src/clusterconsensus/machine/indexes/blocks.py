@@ -18,8 +18,9 @@ BLOCK = 16
 type Part = tuple[Sequence[bytes], Sequence[Any]]
 """Sorted entries, and their table keys."""
 
-type Prepare = Callable[[list[Any]], list[Any]]
-"""Returns the list that a block keeps for a new list of table keys."""
+type Prepare = Callable[[list[Any]], Sequence[Any]]
+"""Returns what a block keeps for a new list of table keys. That never changes, so spans and copies
+share it. A garbage collection visits a tuple of plain keys only once."""
 
 pack = msgspec.msgpack.Encoder().encode
 unpack = msgspec.msgpack.Decoder(list[bytes]).decode
@@ -38,7 +39,7 @@ class Span:
     def __init__(
         self,
         packed: list[bytes],
-        keys: list[list[Any]],
+        keys: list[Sequence[Any]],
         first: tuple[int, int],
         end: tuple[int, int],
         *,
@@ -80,21 +81,15 @@ class Span:
 class Blocks:
     """Entries in their order, each with the table key of its row."""
 
-    __slots__ = (
-        *("_firsts", "_has_twin", "_is_shared", "_keys", "_packed", "_prepare", "_spans"),
-        "_unpacked",
-    )
+    __slots__ = ("_firsts", "_is_shared", "_keys", "_packed", "_prepare", "_spans", "_unpacked")
 
-    def __init__(self, parts: Iterable[Part] = (), prepare: Prepare = list) -> None:
+    def __init__(self, parts: Iterable[Part] = (), prepare: Prepare = tuple) -> None:
         """Create the list from parts that follow each other in order."""
         self._prepare = prepare
         self._firsts: list[bytes] = []
         self._packed: list[bytes] = []
-        self._keys: list[list[Any]] = []
+        self._keys: list[Sequence[Any]] = []
         self._spans: set[weakref.ref[Span]] = set()
-        """While a span exists, a block's list of keys is copied before it changes."""
-        self._has_twin = False
-        """Whether it is a copy or has one. They share those lists, so the same rule holds."""
         self._is_shared = False
         """Whether a span may use the present ``_packed`` and ``_keys``."""
         self._unpacked: tuple[bytes, list[bytes]] = b"", []
@@ -111,7 +106,6 @@ class Blocks:
         made._firsts = self._firsts.copy()
         made._packed = self._packed.copy()
         made._keys = self._keys.copy()
-        made._has_twin = self._has_twin = True
         return made
 
     def _entries(self, block: int) -> list[bytes]:
@@ -194,13 +188,11 @@ class Blocks:
         block = (bisect_right(self._firsts, entry) or 1) - 1
         if self._spans:
             self._own_lists()
-        if self._spans or self._has_twin:
-            self._keys[block] = self._prepare(self._keys[block].copy())
         packed, entries = self._unpacked
         self._unpacked = b"", []
         if packed is not self._packed[block]:
             entries = unpack(self._packed[block])
-        return block, entries, self._keys[block]
+        return block, entries, list(self._keys[block])
 
     def _close(self, block: int, entries: list[bytes], keys: list[Any]) -> None:
         """Store the changed entries of a block, and split it if it is full."""
@@ -208,6 +200,7 @@ class Blocks:
             self._insert_block(block + 1, entries[BLOCK:], keys[BLOCK:])
             del entries[BLOCK:], keys[BLOCK:]
         self._firsts[block] = entries[0]
+        self._keys[block] = self._prepare(keys)
         packed = self._packed[block] = pack(entries)
         self._unpacked = packed, entries
 

@@ -35,7 +35,7 @@ class Entries:
         "omitted",
     )
 
-    def __init__(self, definition: Definition, prepare: Prepare = list) -> None:
+    def __init__(self, definition: Definition, prepare: Prepare = tuple) -> None:
         self.definition = definition
         self._prepare = prepare
         self.blocks = Blocks((), prepare)

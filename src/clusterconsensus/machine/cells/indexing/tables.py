@@ -7,7 +7,6 @@ from typing import Any
 from clusterconsensus.machine.indexes.definition import Definition, ties_of
 from clusterconsensus.machine.indexes.entries import Entries
 from clusterconsensus.machine.indexes.sorting import SORTED_AT_ONCE
-from clusterconsensus.util.tracking import acyclic
 
 
 class TableIndex(dict[str, Entries]):
@@ -25,7 +24,7 @@ class TableIndex(dict[str, Entries]):
         *,
         keeps_entries: bool = False,
     ) -> None:
-        super().__init__({each.name: Entries(each, acyclic) for each in definitions})
+        super().__init__({each.name: Entries(each) for each in definitions})
         self.filed: dict[str, dict[Any, bytes]] = {name: {} for name in self}
         """For each index, the entry of each row."""
         self.unreadable: dict[Any, str] = {}

@@ -15,7 +15,6 @@ from typing import Any, Protocol
 from clusterconsensus.errors import DivergedError, SnapshotError
 from clusterconsensus.machine.cells.stored.trees import Tree, pack, unpack
 from clusterconsensus.util.checksum import crc32, small_crc32
-from clusterconsensus.util.tracking import acyclic
 
 SEAL_BYTES = 12
 """A section puts a *seal* before each cell: a checksum of all that follows, the rank of the cell's
@@ -64,7 +63,7 @@ class Section:
 
     def __init__(self, name: str) -> None:
         self._seed = small_crc32(name.encode())
-        self.cells: dict[Any, bytes] = acyclic({})
+        self.cells: dict[Any, bytes] = {}
         self.digest = 0
         self.next_rank = 0
         self.spellings: dict[Any, bytes] = {}
@@ -187,7 +186,7 @@ class Section:
         """Return a section that later writes do not change."""
         made = Section("")
         made._seed = self._seed
-        made.cells = acyclic(self.cells.copy())
+        made.cells = self.cells.copy()
         made.digest = self.digest
         made.next_rank = self.next_rank
         made.spellings = self.spellings.copy()
