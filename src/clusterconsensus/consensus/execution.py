@@ -73,7 +73,8 @@ class Execution:
         That is None while more parts must follow, and empty after the last one.
         """
         assert self.result is not None
-        record, limit = self.result.record, self._local.settings.max_batch_bytes
+        record = self.result.record
+        limit = self._local.settings.max_batch_bytes
         if len(record) + requests_bytes <= limit:
             return (), record
         starts = range(self._logged_bytes, len(record), limit)[:PARTS_PER_SYNC]

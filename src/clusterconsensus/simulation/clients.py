@@ -361,7 +361,8 @@ class Clients:
 
     def encoded(self, operation: Operation, result: Any) -> bytes | None:
         """Return the encoded result for comparison, or None if its caller cannot get it exactly."""
-        checker, codec = self.cluster.ghost, self.cluster.codec
+        checker = self.cluster.ghost
+        codec = self.cluster.codec
         try:
             if operation.number in self._outside:
                 logged = checker.results[checker.places[operation.number]] or RAISES

@@ -225,7 +225,8 @@ class EffectObserver:
         self.cluster.sometimes[f"role {effect.role}"] += 1
         now = self.cluster.world.now
         self.cluster.trace.note(now, f"{incarnation} {effect.role} {effect.ballot} {effect.reason}")
-        run, local = incarnation.running.master.execution.request, incarnation.local
+        run = incarnation.running.master.execution.request
+        local = incarnation.local
         if run is not None and not (local.leads and local.promised == run.ballot):
             self.cluster.ghost.fail("O3", f"{incarnation} keeps a run after {run.ballot} has ended")
         if effect.role is Role.MASTER:

@@ -92,7 +92,8 @@ class CellState:
         It raises ``ReplayError`` if the writes do not fit this copy, or the class would misread
         them. With ``is_bulk``, it holds the lock only briefly, and any thread may call it.
         """
-        engine, replica = self.engine, self.engine.replica
+        engine = self.engine
+        replica = self.engine.replica
 
         def write() -> None:
             try:

@@ -86,7 +86,8 @@ class Engine:
     def runner(self) -> Runner:
         """A runner on the state itself. Hold the ``lock`` while it works."""
         if self._runner is None:
-            decode, follow = self._codec.decode_change, self._queries.follow
+            decode = self._codec.decode_change
+            follow = self._queries.follow
             self._runner = Runner(self.replica, decode, self._encode_result, follow)
         return self._runner
 

@@ -131,11 +131,13 @@ class Runner:
         try:
             self._commit(batch, version)
         except (Refusal, TypeError) as error:  # only an index raises, before any cell changes
-            outcome, is_undone = error, True
+            outcome = error
+            is_undone = True
         if self.replica.indexes.holder_counts:
             self.advice = self._adviser.explain_commit() or self.advice
         if not is_undone:
-            settled, steps = transaction.settled, transaction.steps
+            settled = transaction.settled
+            steps = transaction.steps
             return Execution(outcome, batch, settled, added_again=added_again, steps=steps)
         if isinstance(outcome, Refusal) and transaction.own_item:
             return Execution(outcome, self._discard(transaction), [transaction.own_item])

@@ -1,4 +1,4 @@
-"""What a timer's call reports to its master, so that ``backlogs`` can judge its progress."""
+"""The report of a timer's call to its master, so that ``backlogs`` can judge its progress."""
 
 from dataclasses import dataclass
 

@@ -95,7 +95,8 @@ class Executor:
     def _run(self, request: Execute) -> None:
         if self._fork is None or self._ballot != request.ballot:
             self._drop_fork()
-            self._fork, self._ballot = Fork(self._applier, self._tracebacks), request.ballot
+            self._fork = Fork(self._applier, self._tracebacks)
+            self._ballot = request.ballot
         fork = self._fork
         self.slow_calls.on_begin(lambda: fork.method)
         run = partial(fork.run, request, may_erase=self._eraser.is_agreed)

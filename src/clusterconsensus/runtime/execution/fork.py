@@ -153,7 +153,8 @@ class Fork:
     def _run_change(self, run: Run, group_index: int, data: bytes, position: int) -> bytes:
         """Run one change, add its writes to the record, and return its outcome."""
         assert self._runner is not None
-        request, record = run.request, run.record
+        request = run.request
+        record = run.record
         group = request.groups[group_index]
         place = len(record.writes), position, group.session
         context = context_in(record, *place, request.level, self._version, request.salt)

@@ -97,7 +97,7 @@ class InstrumentedState:
         self._member = member
         self.state = state
         self.replicated = state
-        """What the member snapshots: the state, or the cells that stand for it."""
+        """The source of the member's snapshots: the state, or the cells that stand for it."""
         self.codec = codec
         self._encode_canonical = result_encoder(codec)
         self._spend = spend

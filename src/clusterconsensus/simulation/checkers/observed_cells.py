@@ -58,7 +58,9 @@ class ObservedCells:
 
     def observe(self, applier: Applier, cells: CellState) -> None:
         """Report the calls on each fork of a state, and the writes and snapshots that it gets."""
-        fork, writer, end_install = cells.fork, cells.writer, applier.end_install
+        fork = cells.fork
+        writer = cells.writer
+        end_install = applier.end_install
 
         def observed_fork(encode_result: Callable[[Any], bytes]) -> Runner:
             runner = fork(encode_result)
@@ -66,7 +68,8 @@ class ObservedCells:
             return runner
 
         def observed_writer(writes: Sequence[bytes], *, is_bulk: bool) -> Callable[[], None]:
-            seq, write = applier.applied + 1, writer(writes, is_bulk=is_bulk)
+            seq = applier.applied + 1
+            write = writer(writes, is_bulk=is_bulk)
 
             def observed_write() -> None:
                 write()
@@ -89,10 +92,13 @@ class ObservedCells:
         self._witness.applied = self._checker.count_up_to(seq)
 
     def _observe_calls(self, runner: Runner, cells: CellState) -> None:
-        execute, erase_retired, runs = runner.execute, runner.erase_retired, self._checker.runs
+        execute = runner.execute
+        erase_retired = runner.erase_retired
+        runs = self._checker.runs
 
         def observed(change: bytes, context: Context, *more: Any, **named: Any) -> Execution:
-            applied, before = cells.engine.digest, runner.replica.store.digest
+            applied = cells.engine.digest
+            before = runner.replica.store.digest
             execution = execute(change, context, *more, **named)
             call = Call(change, context, execution.writes, before, runner.replica.store.digest)
             is_visible = cells.engine.digest != applied

@@ -134,7 +134,8 @@ class RunChecker:
 
     def _check_place(self, entry: Entry, record: Record, seq: int, barrier: int) -> None:
         """Check that a record has the sequence and the time at which its run began."""
-        before, after = self._entry_at(seq - 1), self._entry_at(seq)
+        before = self._entry_at(seq - 1)
+        after = self._entry_at(seq)
         if before is not None and before.ballot != entry.ballot:
             self._fail("O3", f"{entry} has run after {before}, which is of another ballot")
         if before is None or after is None or not barrier < seq <= entry.seq:

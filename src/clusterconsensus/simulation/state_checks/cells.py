@@ -51,7 +51,8 @@ def check_writes(trial: Trial) -> list[Finding]:
     Raises:
         FoundError: ``snapshot`` or ``install`` raised.
     """
-    state, restarted = trial.fresh(), trial.fresh()
+    state = trial.fresh()
+    restarted = trial.fresh()
     assert isinstance(state, ForkedClass)
     assert isinstance(restarted, ForkedClass)
     engine = state.cells.engine

@@ -214,7 +214,8 @@ class _Examination:
         where = "in this process"
         if factory is not None and not found:
             comparison = compare_processes(trial, (factory, workload or ""), seed, hash_seeds, {})
-            found, where = comparison.found, f"with {comparison.environments}"
+            found = comparison.found
+            where = f"with {comparison.environments}"
         self.add(found)
         self.checked.append(f"whether a seed can be repeated, {where}")
 

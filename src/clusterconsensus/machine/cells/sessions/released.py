@@ -42,7 +42,8 @@ class Released:
         if not replica.has_rows(name):
             return reader.read(replica.store[ATTRIBUTES][name])
         replica.check_keys(name)
-        table, rows = replica.empty_table(name), replica.store[name]
+        table = replica.empty_table(name)
+        rows = replica.store[name]
         for key in rows.cells:
             table[key] = reader.read(rows[key])
         return table

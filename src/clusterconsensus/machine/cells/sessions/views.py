@@ -116,7 +116,8 @@ class WorkingTable(_View):
         return key in draft.rows or (key in draft.stored and key not in draft.gone)
 
     def __getitem__(self, key: Any) -> Any:
-        caller, draft = self._caller, self.draft
+        caller = self._caller
+        draft = self.draft
         if not caller.is_open:
             raise kept_too_long(self._name)
         row = draft.rows.get(key, _ABSENT)

@@ -141,7 +141,8 @@ def decode_batch(store: Store, keys: Keys, batch: bytes | memoryview) -> Changes
         section = store[name] if name not in cleared else Store()[name]
         base = _joined(store, bases) if name == CONSTANTS else None
         # ``zip(*pairs)`` would hold the interpreter lock for all of a bulk write.
-        trees, payloads = [tree for tree, _ in pairs], [payload for _, payload in pairs]
+        trees = [tree for tree, _ in pairs]
+        payloads = [payload for _, payload in pairs]
         resolved = section.resolve(trees, payloads, keys)
         decoded = changes[name] = []
         for (key, spelling), tree, payload in zip(resolved, trees, payloads, strict=True):

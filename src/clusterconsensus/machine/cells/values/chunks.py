@@ -42,7 +42,8 @@ def pieces(trees: list[Tree], *, is_scattered: bool) -> list[list[Tree]]:
     Each chunk costs every call a little, and a changed one costs by its size. So a short run gets
     smaller pieces if the call has changed many places, as in a heap.
     """
-    size, limit = len(trees), max_chunk(trees[0])
+    size = len(trees)
+    limit = max_chunk(trees[0])
     if is_scattered and size <= 2 * limit:
         limit //= 4
     piece_count = max(-(-size // limit), min(len(pack(trees)) // _CHUNK_BYTES, size // MIN_CHUNK))
@@ -114,7 +115,9 @@ NOTHING_LOADED = Loaded(Constants(), {}, {})
 
 def count_leading(chunks: list[Chunk], items: Collection[Any]) -> int:
     """Return with how many of its stored chunks a lane still begins."""
-    following, size, end = iter(items), len(items), 0
+    following = iter(items)
+    size = len(items)
+    end = 0
     for number, (position, _, own) in enumerate(chunks):
         if position != end or (end := end + len(own)) > size or any(map(is_not, own, following)):  # noqa: B912
             return number
@@ -142,7 +145,9 @@ def split_chunks(
     kept: list[Chunk] = []
     others: list[Chunk] = []
     finder = _Finder(items)
-    done, shift, miss_count = 0, -offset, 0
+    done = 0
+    shift = -offset
+    miss_count = 0
     for chunk in chunks:
         position, name, own = chunk
         start = position + shift

@@ -102,7 +102,8 @@ class Reader:
         return joined(self._runs(lane))
 
     def _runs(self, lane: Lane) -> list[Run]:
-        values, constant = self.values, self.constant
+        values = self.values
+        constant = self.constant
         return [values(each) if type(each) is list else constant(each) for each in lane[CHUNKS]]
 
     def pairs(self, keys: Lane, values: Lane) -> tuple[Any, int]:
@@ -111,7 +112,9 @@ class Reader:
         if not has_chunks or type(first := keys[CHUNKS][0]) is list or self._skips_keys:
             listed = self.keys(keys)
             return zip(listed, self.lane(values), strict=False), len(listed)
-        key_runs, value_runs, cache = self._runs(keys), self._runs(values), self.source.cache
+        key_runs = self._runs(keys)
+        value_runs = self._runs(values)
+        cache = self.source.cache
         template = cache.templates.get(first) or Template()
         if first in cache:
             cache.templates[first] = template

@@ -48,7 +48,8 @@ class Template:
             start, end = end, end + len(run)
             self._value_runs[start] = run
             if end > kept_count or earlier.get(start) is not run:
-                first, last = bisect_right(starts, start) - 1, bisect_left(starts, end)
+                first = bisect_right(starts, start) - 1
+                last = bisect_left(starts, end)
                 keys = joined(key_runs[first:last])[start - starts[first] : end - starts[first]]
                 items.update(zip(keys, run, strict=True))
         if len(items) == starts[-1]:  # no two keys have become equal
