@@ -285,7 +285,8 @@ def test_master_that_lacks_a_field_hands_over_instead_of_refusing_a_call(tmp_pat
             await members["a"].read(vars)
             local = driver_of(members["a"]).replica.local
             assert 0 < local.deference_seconds < local.settings.election_timeout_seconds / 2
-            assert not local.avoids_leading  # it may be the only kind that is left
+            longest = 2 * local.settings.election_timeout_seconds + local.deference_seconds
+            assert local.election_delay() <= longest  # only such members may be left
             await members["b"].transfer_master("a")
             assert (await members["b"].call(new.Shop.raise_price, 1)).currency == "USD"
             assert members["b"].is_master

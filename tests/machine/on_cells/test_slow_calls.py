@@ -93,12 +93,12 @@ def test_member_whose_old_call_still_runs_does_not_stay_master(tmp_path):
             await until(stage.has_entered.is_set)
             await members["c"].transfer_master("b")
             local = driver_of(members["a"]).replica.local
-            assert local.avoids_leading
+            assert local.election_delay() >= 2 * local.settings.election_timeout_seconds
             await asyncio.gather(members["c"].transfer_master("a"), return_exceptions=True)
             assert await members["c"].call(Ledger.fill, 1) == 1
             assert not members["a"].is_master
             stage.may_leave.set()
-            await until(lambda: not local.avoids_leading)
+            await until(lambda: not local.fit.is_occupied)
 
     run(main())
 
