@@ -12,7 +12,7 @@ from tests.support.patience import PATIENCE, until
 
 
 class Stage:
-    """What the methods do outside the state."""
+    """The effects of the methods outside the state."""
 
     def __init__(self):
         self.runs = []
