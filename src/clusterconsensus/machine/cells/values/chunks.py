@@ -119,7 +119,7 @@ def count_leading(chunks: list[Chunk], items: Collection[Any]) -> int:
     size = len(items)
     end = 0
     for number, (position, _, own) in enumerate(chunks):
-        if position != end or (end := end + len(own)) > size or any(map(is_not, own, following)):  # noqa: B912
+        if position != end or (end := end + len(own)) > size or any(map(is_not, own, following)):  # noqa: B912 (the iterator has further items)
             return number
     return len(chunks)
 
